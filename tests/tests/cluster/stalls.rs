@@ -15,16 +15,38 @@ use std::process::Command;
 
 const INSERT: &str = r#"["INSERT INTO t VALUES (2)"]"#;
 
-/// Starts nodes with a table and node 1 as leader. Also returns the fault control of one node's disk.
-fn start(count: u64, node: u64) -> (TestCluster, Disk) {
+/// Starts nodes with a table and node 1 as leader. Also returns the fault controls of the disks of `nodes`.
+fn start<const N: usize>(count: u64, nodes: [u64; N]) -> (TestCluster, [Disk; N]) {
     let mut test = TestCluster::prepare(count, &["--commit-timeout-ms 10000"]);
-    let disk = Disk::create(test.dir.path().join("control")).unwrap();
-    test.node_mut(node).env = disk.environment(&disk::build(test.dir.path()).unwrap(), &test.node(node).dir);
+    let library = disk::build(test.dir.path()).unwrap();
+    let disks = nodes.map(|node| {
+        let disk = Disk::create(test.dir.path().join(format!("control-{node}"))).unwrap();
+        test.node_mut(node).env = disk.environment(&library, &test.node(node).dir);
+        disk
+    });
     test.cluster.start().unwrap();
     test.make_leader(1);
     write(&test, "main", 1);
     test.wait_applied("main");
-    (test, disk)
+    (test, disks)
+}
+
+fn run_app(test: &TestCluster, node: u64) -> Standby {
+    let app = ["sh", "-c", "echo began >&2; exec sleep 600"];
+    Standby::with_flags(&programs().quire, test.node(node), &["--single=shop", "--restart"], &app)
+}
+
+fn starts(command: &Standby) -> usize {
+    command.stderr_text().matches("began").count()
+}
+
+/// Waits until the node reports a stall of at least this many seconds.
+fn wait_stalled(test: &TestCluster, node: u64, seconds: u64) {
+    let stalled_seconds = || {
+        let ready = get(&test.node(node).http, "/readyz?noleader").body;
+        ready.split_once("has not finished in ")?.1.split(' ').next()?.parse::<u64>().ok()
+    };
+    test.wait("the stall", || stalled_seconds() >= Some(seconds));
 }
 
 fn wait_reported(test: &TestCluster, node: u64) {
@@ -50,7 +72,7 @@ fn wait_recovered(test: &TestCluster, node: u64, disk: &Disk) {
 /// Regression: the node stayed leader, no HTTP write succeeded on any node, and all health checks passed.
 #[test]
 fn a_leader_with_a_frozen_file_system_hands_over() {
-    let (test, disk) = start(3, 1);
+    let (test, [disk]) = start(3, [1]);
     disk.hang(true).unwrap();
     let write = || post(&test.node(2).http, "/db/execute?timeout=2s", INSERT).is_done();
     test.wait("a write through a healthy node", write);
@@ -64,7 +86,7 @@ fn a_follower_with_hanging_syncs_admits_no_writers() {
     if !Program::Cli.is_available() {
         return;
     }
-    let (test, disk) = start(3, 2);
+    let (test, [disk]) = start(3, [2]);
     let mut app = Host::open(Program::Cli, &test.node(2).database("main"));
     app.sql("PRAGMA busy_timeout = 0").unwrap();
     disk.hang(false).unwrap();
@@ -79,26 +101,17 @@ fn a_follower_with_hanging_syncs_admits_no_writers() {
 /// Regression: the follower kept renewing its claim, so the app stayed where it couldn't write.
 #[test]
 fn an_app_leaves_a_stalled_follower_once_it_has_a_standby() {
-    let (test, disk) = start(3, 2);
-    let run = |node: u64| {
-        let app = ["sh", "-c", "echo began >&2; exec sleep 600"];
-        Standby::with_flags(&programs().quire, test.node(node), &["--single=shop", "--restart"], &app)
-    };
-    let starts = |command: &Standby| command.stderr_text().matches("began").count();
-    let first = run(2);
+    let (test, [disk]) = start(3, [2]);
+    let first = run_app(&test, 2);
     test.wait("the app", || starts(&first) == 1);
     let app = first.app();
     disk.hang(true).unwrap();
     write(&test, "main", 2);
     // Without a standby, the app can at least read.
-    let stalled_seconds = || {
-        let ready = get(&test.node(2).http, "/readyz?noleader").body;
-        ready.split_once("has not finished in ")?.1.split(' ').next()?.parse::<u64>().ok()
-    };
-    test.wait("a long stall", || stalled_seconds() >= Some(12));
+    wait_stalled(&test, 2, 12);
     assert_eq!(first.app(), app, "{}", first.stderr_text());
 
-    let second = run(3);
+    let second = run_app(&test, 3);
     test.wait("the failover", || starts(&second) == 1);
     test.wait("the cause", || first.stderr_text().contains("its node's disk is stalled"));
     wait_recovered(&test, 2, &disk);
@@ -106,10 +119,32 @@ fn an_app_leaves_a_stalled_follower_once_it_has_a_standby() {
     test.wait("the app to return", || starts(&first) == 2);
 }
 
+/// Regression: the leader resigned, no other voter could save a vote, and the app lost its claim.
+#[test]
+fn an_app_stays_while_all_disks_are_stalled() {
+    let (test, disks) = start(3, [1, 2, 3]);
+    let active = run_app(&test, 1);
+    test.wait("the app", || starts(&active) == 1);
+    let (app, standby) = (active.app(), run_app(&test, 3));
+    // One node comes first, so that the outcome doesn't depend on who notices first.
+    disks[1].hang(false).unwrap();
+    write(&test, "main", 2);
+    wait_stalled(&test, 2, 0);
+    disks.iter().for_each(|disk| disk.hang(false).unwrap());
+    assert!(!post(&test.node(1).http, "/db/execute?timeout=1s", INSERT).is_done());
+    wait_stalled(&test, 1, 15);
+    assert!(!test.node(1).log().contains("has given up its leadership"));
+    assert_eq!(active.app(), app, "{}", active.stderr_text());
+
+    disks.iter().for_each(|disk| disk.heal().unwrap());
+    wait_recovered(&test, 1, &disks[0]);
+    assert_eq!((starts(&active), starts(&standby)), (1, 0), "{}", active.stderr_text());
+}
+
 /// Regression: the error blamed "other requests".
 #[test]
 fn a_lone_node_reports_its_stalled_disk() {
-    let (test, disk) = start(1, 1);
+    let (test, [disk]) = start(1, [1]);
     disk.hang(true).unwrap();
     let write = || post(&test.node(1).http, "/db/execute?timeout=1s", INSERT).body;
     let name = test.node(1).store()["node_name"].take();

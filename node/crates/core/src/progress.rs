@@ -10,7 +10,8 @@
 //!   a voter, as they may have delayed the probe.
 //!
 //! The time counts only while the other voters that respond are a majority by themselves. Otherwise they couldn't elect
-//! anybody, as the leader refuses its vote to a shorter log. So a pair keeps its leader.
+//! anybody, as the leader refuses its vote to a shorter log. So a pair keeps its leader. A voter whose disk is full or stalled
+//! responds too, but can't save a vote, so the leader asks them before it resigns.
 
 use quire_raft::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,7 +52,8 @@ impl ReplicationView {
         self.groups.iter().all(|group| 2 * group.iter().filter(|id| counts(**id)).count() > group.len())
     }
 
-    fn can_others_elect(&self) -> bool {
+    /// Whether the responsive voters are a majority without the leader.
+    pub fn can_others_elect(&self) -> bool {
         self.is_majority(|id| self.responsive.contains_key(&id))
     }
 

@@ -118,7 +118,7 @@ pub(super) async fn reads_archive(node: &Arc<Node>, id: NodeId) -> Option<bool> 
 
 /// Requests another voter's fitness; `None` if it doesn't respond. An earlier version reports only some faults, and gets
 /// the rank `older` if it has none of them.
-pub(super) async fn of_voter(node: &Arc<Node>, id: NodeId, probe: bool, older: Rank) -> Option<Fitness> {
+pub(crate) async fn of_voter(node: &Arc<Node>, id: NodeId, probe: bool, older: Rank) -> Option<Fitness> {
     let probing = if probe { PROBE_TIMEOUT } else { Duration::ZERO };
     let timeout = REQUEST_TIMEOUT + probing + node.raft().round_trip_allowance(id);
     let fitness = match call(node, id, &PeerRequest::Fitness { probe }, timeout).await {

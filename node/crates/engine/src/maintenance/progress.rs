@@ -5,6 +5,7 @@ use crate::cluster::{fitness, probe};
 use crate::node::Node;
 use crate::runtime::{clock, holds};
 use futures_util::future::join_all;
+use quire_node_core::leadership::Rank;
 use quire_node_core::progress::{ProgressTimer, ReplicationView, VoterProgress};
 use quire_raft::{NodeId, RaftStatus, ServerState};
 use std::collections::BTreeSet;
@@ -25,7 +26,7 @@ pub async fn run(node: Arc<Node>) {
         let leads = status.wait_for(|now| now.state == ServerState::Leader && now.term > last_term);
         let Ok(term) = leads.await.map(|now| now.term) else { return };
         while let Some(waited) = wait_for_stall(&node, term).await {
-            if resign(&node, term, waited).await {
+            if can_others_vote(&node).await && resign(&node, term, waited).await {
                 break;
             }
         }
@@ -82,6 +83,20 @@ fn view(node: &Node, status: &RaftStatus) -> ReplicationView {
         has_waiting_entries: status.last_log_index > status.committed_index,
         responsive: responsive_voters(node, status).into_iter().map(progress).collect(),
     }
+}
+
+/// Whether the other voters could elect a leader without those that report a disk fault. If they couldn't, a resignation
+/// would only end the claims of apps that can still read.
+async fn can_others_vote(node: &Arc<Node>) -> bool {
+    let mut view = view(node, &node.raft_status());
+    let reports =
+        view.responsive.keys().map(async |id| (*id, fitness::of_voter(node, *id, false, Rank::Fit).await));
+    for (id, fitness) in join_all(reports).await {
+        if fitness.is_some_and(|fitness| fitness.rank == Rank::DiskFault) {
+            view.responsive.remove(&id);
+        }
+    }
+    view.can_others_elect()
 }
 
 /// Returns whether this node has resigned.
