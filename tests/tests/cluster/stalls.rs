@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use crate::archive_history::write;
+use nix::sys::signal::{Signal, kill};
 use quire_tests::admin::quire;
 use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::cluster::TestCluster;
@@ -12,6 +13,7 @@ use quire_tests::standby::Standby;
 use std::io::Read as _;
 use std::os::unix::net::UnixStream;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 const INSERT: &str = r#"["INSERT INTO t VALUES (2)"]"#;
 
@@ -111,12 +113,34 @@ fn an_app_leaves_a_stalled_follower_once_it_has_a_standby() {
     wait_stalled(&test, 2, 12);
     assert_eq!(first.app(), app, "{}", first.stderr_text());
 
-    let second = run_app(&test, 3);
+    let (began, second) = (Instant::now(), run_app(&test, 3));
     test.wait("the failover", || starts(&second) == 1);
+    // Regression: when all disks recovered, the app was killed unless its node was among the first to notice.
+    assert!(began.elapsed() >= Duration::from_secs(3));
     test.wait("the cause", || first.stderr_text().contains("its node's disk is stalled"));
     wait_recovered(&test, 2, &disk);
     drop(second);
     test.wait("the app to return", || starts(&first) == 2);
+}
+
+/// Regression: the node gave up the claim and got it back, which restarted the app every second.
+#[test]
+fn an_app_stays_on_a_stalled_node_if_its_standby_is_frozen() {
+    let (test, [disk]) = start(3, [2]);
+    let active = run_app(&test, 2);
+    test.wait("the app", || starts(&active) == 1);
+    let (app, standby) = (active.app(), run_app(&test, 3));
+    test.wait("the standby", || standby.stderr_text().contains("standing by"));
+    kill(standby.pid(), Signal::SIGSTOP).unwrap();
+    let status = || String::from_utf8(quire(&["status", "--http-addr", &test.node(1).http]).stdout).unwrap();
+    test.wait("the frozen standby", || status().contains("its `quire run` doesn't respond"));
+    disk.hang(false).unwrap();
+    write(&test, "main", 2);
+    wait_stalled(&test, 2, 12);
+    kill(standby.pid(), Signal::SIGCONT).unwrap();
+    assert_eq!(active.app(), app, "{}", active.stderr_text());
+    test.wait("the failover", || starts(&standby) == 1);
+    wait_recovered(&test, 2, &disk);
 }
 
 /// Regression: the leader resigned, no other voter could save a vote, and the app lost its claim.

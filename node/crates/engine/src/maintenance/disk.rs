@@ -75,7 +75,7 @@ pub(super) fn stall_timeout(node: &Node) -> Duration {
 async fn detect_stalls(node: &Node, probe_in_flight: impl Fn() -> Option<u64>) {
     let limit = stall_timeout(node);
     let (mut batch, mut probe) = (Unfinished::default(), Unfinished::default());
-    let (mut full, mut stalled) = (Unfinished::default(), Unfinished::default());
+    let mut full = Unfinished::default();
     loop {
         sleep(CHECK_INTERVAL).await;
         *lock(&node.full_for) = full.observe(node.disk_full().map(|_| 0));
@@ -92,7 +92,6 @@ async fn detect_stalls(node: &Node, probe_in_flight: impl Fn() -> Option<u64>) {
             (Some(_), None) => info!("the disk works again"),
             _ => {}
         }
-        *lock(&node.stalled_for) = stalled.observe(why.as_ref().map(|_| 0));
         node.set_disk_stalled(why);
     }
 }

@@ -161,8 +161,6 @@ pub struct Node {
     pub(crate) has_found_archive: AtomicBool,
     /// For how long its disk has been full.
     pub(crate) full_for: Mutex<Duration>,
-    /// For how long its disk has counted as stalled.
-    pub(crate) stalled_for: Mutex<Duration>,
     /// Whether it could continue without its peer; `None` unless the setting `witness` is on.
     pub witness: Mutex<Option<WitnessStatus>>,
     /// The faults that tasks have found, and that nothing else holds.
@@ -227,7 +225,6 @@ impl Node {
             headroom: Mutex::default(),
             has_found_archive: AtomicBool::default(),
             full_for: Mutex::default(),
-            stalled_for: Mutex::default(),
             witness: Mutex::default(),
             recorded_faults: Mutex::default(),
             space_error: Mutex::default(),

@@ -255,9 +255,11 @@ impl Claim {
         let (node, step) = (self.node.clone(), watch::Sender::default());
         let wait_applied = |index| Box::pin(catch_up::wait_applied(&node, index, |_| false, &step));
         let (mut applied, mut last_holder) = (wait_applied(0), None);
-        let mut is_silent = false;
+        let (mut is_silent, mut can_escape_since) = (false, None);
         loop {
-            if self.must_give_up().await {
+            let can_escape = self.can_escape_stall().await;
+            can_escape_since = can_escape.then(|| can_escape_since.unwrap_or_else(Instant::now));
+            if can_escape_since.is_some_and(|since| since.elapsed() >= evacuation::MEASURE_DELAY) {
                 return self.lose("its node's disk is stalled");
             }
             let sent_at = Instant::now();
@@ -364,10 +366,10 @@ impl Claim {
         own.any(|run| run.has_failed_to_start || run.obstacle(&data).is_some())
     }
 
-    /// Whether this node holds the claim, and must leave it to a standby at once.
-    async fn must_give_up(&self) -> bool {
+    /// Whether this node holds the claim, and should leave it to a standby because of a stalled disk.
+    async fn can_escape_stall(&self) -> bool {
         match self.number.and_then(|_| self.requester()) {
-            Some(run) => evacuation::must_give_up(&self.node, &run).await,
+            Some(run) => evacuation::can_escape_stall(&self.node, &run).await,
             None => false,
         }
     }

@@ -21,13 +21,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long the standbys get to take the claim.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same commits fill all disks, and shared storage stalls them all. After this time, the other nodes have measured
-/// theirs again.
-const MEASURE_DELAY: Duration = Duration::from_secs(3);
+/// The same commits fill all disks, and shared storage stalls and recovers for all nodes at once. After this time, each
+/// node has measured its disk again.
+pub(super) const MEASURE_DELAY: Duration = Duration::from_secs(3);
 /// A standby with less free space may be full before the app has started.
 const MIN_STANDBY_BYTES: u64 = 16 << 20;
 /// Timeout for a member's report, in addition to two round trips. A command's own report waits meanwhile.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for the leader to tell whether there is a ready standby.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether this node would rather not run apps.
 pub(crate) fn is_unfit(node: &Node) -> bool {
@@ -49,10 +51,14 @@ pub(crate) async fn must_leave(node: &Arc<Node>, run: &RunReport, placement: &Pl
     is_full && is_due(node, placement) && can_start_elsewhere(node, run).await
 }
 
-/// Whether this node gives up the claim of a command, which then kills its app.
-pub(super) async fn must_give_up(node: &Arc<Node>, run: &RunReport) -> bool {
-    let is_stalled = *lock(&node.stalled_for) >= MEASURE_DELAY;
-    is_stalled && can_start_elsewhere(node, run).await
+/// Whether this node's disk is stalled, and a command's app could start elsewhere. It takes a bounded time, as the renewal
+/// of the claim waits.
+pub(super) async fn can_escape_stall(node: &Arc<Node>, run: &RunReport) -> bool {
+    if node.disk_stalled().is_none() || !can_start_elsewhere(node, run).await {
+        return false;
+    }
+    let now = timeout(PLACEMENT_TIMEOUT, placement(node, &run.app)).await;
+    now.ok().flatten().is_some_and(|now| is_due(node, &now))
 }
 
 /// Whether there is a standby with a writable disk, and a quorum that can commit.
