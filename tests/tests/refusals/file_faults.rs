@@ -64,6 +64,24 @@ fn a_database_that_can_not_be_created_is_fenced_and_catches_up() {
     test.assert_identical("b", &["SELECT count(*) FROM t"]);
 }
 
+/// Regression: `quire run` guarded the path of a database that the node was just creating, which then never opened.
+#[test]
+fn a_guard_that_comes_too_late_is_removed() {
+    let mut test = TestCluster::start(1, &[]);
+    create(&test, 1, "app");
+    write(&test, 1, "app");
+    test.stop(1);
+    let guard = test.node(1).dir.join("db/app.db-wal");
+    let _ = std::fs::remove_file(&guard);
+    std::fs::create_dir(&guard).unwrap();
+    std::os::unix::fs::symlink(".", guard.join("not-created-yet")).unwrap();
+    test.start_node(1);
+    test.leader();
+    write(&test, 1, "app");
+    let rows = http::post(&test.node(1).http, "/db/query?db=app", r#"["SELECT count(*) FROM t"]"#);
+    assert_eq!(rows.json()["results"][0]["values"][0][0], 2);
+}
+
 /// No other node could repair the database, so the log must keep the entry that creates it.
 #[test]
 fn a_lone_node_creates_and_drops_a_database_once_it_can() {

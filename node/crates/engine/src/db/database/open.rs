@@ -12,6 +12,7 @@ use crate::db::repair::install::{install_into_file, is_in_file};
 use crate::db::repair::offline::inspection::{FileCondition, Inspection};
 use crate::db::storage::Storage;
 use crate::db::storage::behind::behind_path;
+use crate::db::storage::creation::remove_guard;
 use crate::db::storage::growth::WalGrowth;
 use crate::db::storage::incoming::Incoming;
 use crate::db::storage::side_file::{Contents, RING_LEN, Record, SideFile};
@@ -45,6 +46,8 @@ impl Database {
         let holder = unsafe { Holder::open(&crate::db::sql::api(), path)? };
         take_node_locks(&holder)?;
         let (mut side, contents) = SideFile::open(path, id, page_size)?;
+        // A command may have guarded the path while the node was creating the database.
+        remove_guard(path).map_err(DbError::io(path, "removing its guard"))?;
         let Contents { mut durable, records, scrub, mut hashes } = contents;
         // An unreadable incoming state may already have been acknowledged, so the database is fenced until it has been
         // fetched again.
