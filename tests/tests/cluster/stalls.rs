@@ -165,6 +165,27 @@ fn an_app_stays_while_all_disks_are_stalled() {
     assert_eq!((starts(&active), starts(&standby)), (1, 0), "{}", active.stderr_text());
 }
 
+/// Regression: the leader handed over to the healthy node, which nobody could elect, and the app lost its claim.
+#[test]
+fn a_stalled_leader_stays_if_no_successor_could_be_elected() {
+    let (test, disks) = start(3, [1, 2]);
+    let active = run_app(&test, 3);
+    test.wait("the app", || starts(&active) == 1);
+    let app = active.app();
+    disks[1].hang(false).unwrap();
+    write(&test, "main", 2);
+    wait_stalled(&test, 2, 0);
+    disks[0].hang(false).unwrap();
+    assert!(!post(&test.node(1).http, "/db/execute?timeout=1s", INSERT).is_done());
+    wait_stalled(&test, 1, 12);
+    assert_eq!(active.app(), app, "{}", active.stderr_text());
+    assert!(test.node(1).log().contains("too few other voters could vote for a successor"));
+
+    disks[1].heal().unwrap();
+    test.wait("a write", || post(&test.node(3).http, "/db/execute?timeout=2s", INSERT).is_done());
+    wait_recovered(&test, 1, &disks[0]);
+}
+
 /// Regression: the error blamed "other requests".
 #[test]
 fn a_lone_node_reports_its_stalled_disk() {

@@ -37,6 +37,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub(crate) enum HandoverError {
     #[error("no other voter is responding, so leadership can't be transferred")]
     Alone,
+    #[error("too few other voters could vote for a successor")]
+    NoMajority,
     #[error("node {label} is not fit to take over: {}", fitness.why)]
     Unfit { label: String, fitness: Fitness },
     #[error("node {0} has not reported whether it is fit to lead")]

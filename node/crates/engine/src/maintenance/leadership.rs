@@ -1,10 +1,12 @@
 //! Applies the leadership policy ([`quire_node_core::leadership`]) while this node leads.
 
-use crate::cluster::{fitness, handover};
+use super::progress::can_others_vote;
+use crate::cluster::fitness;
+use crate::cluster::handover::{self, HandoverError};
 use crate::config::leader::LeaderPolicy;
 use crate::node::Node;
 use crate::runtime::clock;
-use quire_node_core::leadership::{LeaderMonitor, Rank};
+use quire_node_core::leadership::{Fitness, LeaderMonitor, Motive, Rank};
 use quire_raft::ServerState;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +43,7 @@ pub async fn run(node: Arc<Node>) {
         let has_disk_fault = own.rank == Rank::DiskFault;
         has_warned_of_disk &= has_disk_fault;
         if let Some(motive) = monitor.poll(&own, commits, node.config().leader_window, clock::now())
-            && let Err(error) = handover::transfer(&node, own.clone(), motive).await
+            && let Err(error) = transfer(&node, own.clone(), motive).await
         {
             debug!(?motive, "leadership not transferred: {error}");
             if has_disk_fault && !std::mem::replace(&mut has_warned_of_disk, true) {
@@ -49,4 +51,12 @@ pub async fn run(node: Arc<Node>) {
             }
         }
     }
+}
+
+/// Transfers the leadership, unless the successor would need a vote that this node can't save.
+async fn transfer(node: &Arc<Node>, own: Fitness, motive: Motive) -> Result<(), HandoverError> {
+    if !node.counts_towards_quorum() && !can_others_vote(node).await {
+        return Err(HandoverError::NoMajority);
+    }
+    handover::transfer(node, own, motive).await
 }

@@ -85,9 +85,9 @@ fn view(node: &Node, status: &RaftStatus) -> ReplicationView {
     }
 }
 
-/// Whether the other voters could elect a leader without those that report a disk fault. If they couldn't, a resignation
-/// would only end the claims of apps that can still read.
-async fn can_others_vote(node: &Arc<Node>) -> bool {
+/// Whether the other voters could elect a leader without those that report a disk fault. If they couldn't, giving up the
+/// leadership would only end the claims of apps that can still read.
+pub(super) async fn can_others_vote(node: &Arc<Node>) -> bool {
     let mut view = view(node, &node.raft_status());
     let reports =
         view.responsive.keys().map(async |id| (*id, fitness::of_voter(node, *id, false, Rank::Fit).await));

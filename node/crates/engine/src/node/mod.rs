@@ -415,6 +415,14 @@ impl Node {
         self.disk_full().is_some() || self.disk_stalled().is_some()
     }
 
+    /// Whether this node can count towards a quorum, as far as its disk goes. The log may have a disk of its own, and the
+    /// witness lets a pair's other node continue alone.
+    pub(crate) fn counts_towards_quorum(&self) -> bool {
+        let has_writable_log = self.raft.disk_full().is_none() && self.disk_stalled().is_none();
+        has_writable_log
+            || self.raft_status().voters.len() == 2 && self.settings().cluster().borrow().has_witness()
+    }
+
     pub(crate) fn set_disk_stalled(&self, why: Option<String>) {
         *lock(&self.disk_stalled) = why;
     }

@@ -72,10 +72,7 @@ async fn can_start_elsewhere(node: &Arc<Node>, run: &RunReport) -> bool {
         has_standby |= can_take_over(&report, run);
         writable_voters += usize::from(status.voters.contains(id));
     }
-    // The log may be on another disk, and the witness lets a pair's other node continue alone.
-    let has_writable_log = node.raft().disk_full().is_none() && node.disk_stalled().is_none();
-    let is_pair = node.settings().cluster().borrow().has_witness() && status.voters.len() == 2;
-    if status.voters.contains(&node.id()) && (has_writable_log || is_pair) {
+    if status.voters.contains(&node.id()) && node.counts_towards_quorum() {
         writable_voters += 1;
     }
     has_standby && 2 * writable_voters > status.voters.len()
