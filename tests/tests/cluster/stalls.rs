@@ -19,7 +19,11 @@ const INSERT: &str = r#"["INSERT INTO t VALUES (2)"]"#;
 
 /// Starts nodes with a table and node 1 as leader. Also returns the fault controls of the disks of `nodes`.
 fn start<const N: usize>(count: u64, nodes: [u64; N]) -> (TestCluster, [Disk; N]) {
-    let mut test = TestCluster::prepare(count, &["--commit-timeout-ms 10000"]);
+    start_with(count, nodes, &[])
+}
+
+fn start_with<const N: usize>(count: u64, nodes: [u64; N], flags: &[&str]) -> (TestCluster, [Disk; N]) {
+    let mut test = TestCluster::prepare(count, &[&["--commit-timeout-ms 10000"], flags].concat());
     let library = disk::build(test.dir.path()).unwrap();
     let disks = nodes.map(|node| {
         let disk = Disk::create(test.dir.path().join(format!("control-{node}"))).unwrap();
@@ -146,7 +150,8 @@ fn an_app_stays_on_a_stalled_node_if_its_standby_is_frozen() {
 /// Regression: the leader resigned, no other voter could save a vote, and the app lost its claim.
 #[test]
 fn an_app_stays_while_all_disks_are_stalled() {
-    let (test, disks) = start(3, [1, 2, 3]);
+    // With this timeout, a leader resigns after 9 s.
+    let (test, disks) = start_with(3, [1, 2, 3], &["--election-timeout-ms 2000"]);
     let active = run_app(&test, 1);
     test.wait("the app", || starts(&active) == 1);
     let (app, standby) = (active.app(), run_app(&test, 3));
@@ -156,7 +161,7 @@ fn an_app_stays_while_all_disks_are_stalled() {
     wait_stalled(&test, 2, 0);
     disks.iter().for_each(|disk| disk.hang(false).unwrap());
     assert!(!post(&test.node(1).http, "/db/execute?timeout=1s", INSERT).is_done());
-    wait_stalled(&test, 1, 15);
+    wait_stalled(&test, 1, 20);
     assert!(!test.node(1).log().contains("has given up its leadership"));
     assert_eq!(active.app(), app, "{}", active.stderr_text());
 
