@@ -577,16 +577,13 @@ fn children_of_a_script_write_as_an_unprivileged_user() {
     }
     let machine = Machine::new();
     let dir = machine.app_dir("app");
-    let python = APPS.source("python/main.py").display().to_string();
-    let script = format!(
-        "sqlite3 app.db 'CREATE TABLE t(a); INSERT INTO t VALUES (1)' && /usr/bin/python3 -c \"import sqlite3; \
-         db = sqlite3.connect('app.db'); db.execute('INSERT INTO t VALUES (2)'); db.commit()\" && cat {python} >copy && \
-         sqlite3 app.db 'INSERT INTO t VALUES (3); SELECT count(*) FROM t'"
-    );
+    let script = "sqlite3 app.db 'CREATE TABLE t(a); INSERT INTO t VALUES (1)' && /usr/bin/python3 -c \"import sqlite3; \
+                  db = sqlite3.connect('app.db'); db.execute('INSERT INTO t VALUES (2)'); db.commit()\" && \
+                  cat /etc/passwd >copy && sqlite3 app.db 'INSERT INTO t VALUES (3); SELECT count(*) FROM t'";
     // The build may be in a directory that others can't enter.
     let quire = machine.dir.path().join("quire");
     std::fs::copy(&programs().quire, &quire).unwrap();
-    let mut command = machine.command(&quire, &dir, &["run", "--db", "app.db", "--", "sh", "-c", &script]);
+    let mut command = machine.command(&quire, &dir, &["run", "--db", "app.db", "--", "sh", "-c", script]);
     if geteuid().is_root() {
         let nobody = 65534;
         for owned in [machine.dir.path(), &dir] {
