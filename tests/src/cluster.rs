@@ -219,6 +219,19 @@ impl TestCluster {
         self.cluster.wait_applied(name).unwrap();
     }
 
+    /// Waits until the running nodes have stored each other's names. If one stops before that, the others may call it by
+    /// its id.
+    pub fn wait_names_stored(&self) {
+        let running = || self.cluster.nodes.iter().filter(|node| node.is_running());
+        for node in running() {
+            self.wait(&format!("node {} to store the others' names", node.id), || {
+                let file = std::fs::read(node.dir.join("names")).unwrap_or_default();
+                let names: Value = serde_json::from_slice(&file).unwrap_or_default();
+                running().all(|other| other.id == node.id || names[other.id.to_string()].is_string())
+            });
+        }
+    }
+
     /// Waits until all running nodes see exactly these voters.
     pub fn wait_voters(&self, ids: &[u64]) {
         self.cluster.wait_voters(ids).unwrap();

@@ -6,17 +6,14 @@ use quire_tests::admin::{quire_fails, quire_json};
 use quire_tests::cluster::{Members as _, NodeState as _, TestCluster};
 use quire_tests::http::get;
 
-/// Starts nodes with these names, and waits until node 1, the leader, has stored them.
+/// Starts nodes with these names, and waits until each has stored them. Node 1 leads.
 fn start(names: &[&str]) -> TestCluster {
     let mut test = TestCluster::prepare(names.len() as u64, &[]);
     for (node, name) in test.cluster.nodes.iter_mut().zip(names) {
         node.set_flags(&["--node-name", name]);
     }
     test.cluster.start().unwrap();
-    test.wait("node 1 to store all names", || {
-        let stored = std::fs::read_to_string(test.node(1).dir.join("names")).unwrap_or_default();
-        (2..=names.len()).all(|id| stored.contains(&format!("\"{id}\"")))
-    });
+    test.wait_names_stored();
     test
 }
 

@@ -54,7 +54,6 @@ impl Pair {
         pair.test.cluster.start().unwrap();
         pair.write(1);
         pair.wait_ready(1);
-        pair.wait_names_stored();
         pair
     }
 
@@ -119,15 +118,7 @@ impl Pair {
     #[track_caller]
     fn wait_ready(&self, id: u64) {
         assert_eq!(self.wait_summary(id, &[READY])["failures_tolerated"], 1);
-    }
-
-    /// Waits until each node has stored the other's name. Until then, its status may call the other by its id.
-    fn wait_names_stored(&self) {
-        for (id, other) in [(1, "m2"), (2, "m1")] {
-            let path = self.test.node(id).dir.join("names");
-            let is_stored = || std::fs::read_to_string(&path).is_ok_and(|names| names.contains(other));
-            self.test.wait("the other node's name", is_stored);
-        }
+        self.test.wait_names_stored();
     }
 
     fn wait_archived(&self, id: u64) {
