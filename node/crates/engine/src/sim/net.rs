@@ -72,7 +72,7 @@ impl World {
             }
             let mut message = match message {
                 Message::Append { term, sent, .. } if inner.stalled_log == Some(to) => {
-                    Message::Append { term, before: 0, before_term: 0, entries: Vec::new(), commit: 0, sent }
+                    Message::Append { term, previous: None, entries: Vec::new(), commit: 0, sent }
                 }
                 message => message,
             };
@@ -246,8 +246,8 @@ impl World {
                 std::mem::replace(&mut member.pending, later)
             };
             for (index, (term, response)) in proposals {
-                let entry = batch.iter().find(|entry| entry.position.index == index);
-                let _ = response.send(match entry.filter(|entry| entry.position.term == term) {
+                let proposed = LogPosition { term, leader: id, index };
+                let _ = response.send(match batch.iter().find(|entry| entry.position == proposed) {
                     Some(entry) => Ok(entry.position),
                     None => unknown("another entry replaced it"),
                 });

@@ -23,9 +23,9 @@ pub(crate) struct Entry {
 /// A message between replicas. Lengths count entries from the beginning of the log.
 #[derive(Clone, Debug)]
 pub(crate) enum Message {
-    Vote { term: u64, last: (u64, u64) },
+    Vote { term: u64, last: Option<LogPosition> },
     Voted { term: u64, granted: bool },
-    Append { term: u64, before: u64, before_term: u64, entries: Vec<Entry>, commit: u64, sent: Instant },
+    Append { term: u64, previous: Option<LogPosition>, entries: Vec<Entry>, commit: u64, sent: Instant },
     Appended { term: u64, matched: Result<u64, u64>, sent: Instant },
     Refused { term: u64, voted: Option<u64> },
 }
@@ -103,9 +103,8 @@ pub(crate) struct Replica {
     pub(crate) contact: Instant,
     /// Whether it can store neither entries nor votes.
     pub(crate) is_disk_stalled: bool,
-    /// The last term and length of the log before the disk was restored from a backup. Cleared once the replica has
-    /// caught up.
-    pub(crate) restored: Option<(u64, u64)>,
+    /// The last entry of the log before the disk was restored from a backup. Cleared once the replica has caught up.
+    pub(crate) restored: Option<LogPosition>,
     heartbeat: Instant,
 }
 
@@ -144,8 +143,13 @@ impl Replica {
         self.log.len() as u64
     }
 
+    /// The last of the first `len` entries. Logs are compared by whole positions, as a term of a pair can have two leaders.
+    fn position_before(&self, len: u64) -> Option<LogPosition> {
+        len.checked_sub(1).and_then(|n| self.log.get(n as usize)).map(|entry| entry.position)
+    }
+
     fn term_before(&self, len: u64) -> u64 {
-        len.checked_sub(1).and_then(|n| self.log.get(n as usize)).map_or(0, |entry| entry.position.term)
+        self.position_before(len).map_or(0, |position| position.term)
     }
 
     fn others(&self) -> Vec<u64> {
@@ -202,7 +206,7 @@ impl Replica {
     /// it still had the lost log. A real node learns of that log from the leader; Raft guarantees nothing for a node
     /// that votes before then.
     pub(crate) fn roll_back(&mut self, log: Vec<Entry>, synced: u64, commit: u64) {
-        self.restored = self.restored.max(Some((self.term_before(self.synced), self.synced)));
+        self.restored = self.restored.max(self.position_before(self.synced));
         (self.log, self.synced, self.commit) = (log, synced, commit);
         self.update_membership();
     }
@@ -254,7 +258,7 @@ impl Replica {
         if self.is_sole_voter() {
             return self.lead(now, out);
         }
-        let message = Message::Vote { term: self.term, last: (self.term_before(self.len()), self.len()) };
+        let message = Message::Vote { term: self.term, last: self.position_before(self.len()) };
         out.extend(self.others().into_iter().map(|to| Output::Send(to, message.clone())));
     }
 
@@ -323,20 +327,17 @@ impl Replica {
         if next < self.first {
             out.push(Output::Offer(to));
             // Until the member has the snapshot, send it only heartbeats.
-            let (term, before, before_term) = (self.term, self.first, self.term_before(self.first));
+            let (term, previous) = (self.term, self.position_before(self.first));
             let (entries, commit) = (Vec::new(), self.commit);
-            out.push(Output::Send(
-                to,
-                Message::Append { term, before, before_term, entries, commit, sent: now },
-            ));
+            out.push(Output::Send(to, Message::Append { term, previous, entries, commit, sent: now }));
             return;
         }
         let before = next.min(self.len());
         let entries: Vec<_> = self.log[before as usize..].iter().take(BATCH).cloned().collect();
         // Advance optimistically, as pipelined replication does; the follower reports any gap.
         self.next.insert(to, before + entries.len() as u64);
-        let (term, before_term, commit) = (self.term, self.term_before(before), self.commit);
-        out.push(Output::Send(to, Message::Append { term, before, before_term, entries, commit, sent: now }));
+        let (term, previous, commit) = (self.term, self.position_before(before), self.commit);
+        out.push(Output::Send(to, Message::Append { term, previous, entries, commit, sent: now }));
     }
 
     /// Records that the first `upto` entries are on disk.
@@ -345,7 +346,7 @@ impl Replica {
         // If the `Sync` rule is disabled, entries count as synced before they are.
         let skips_sync = super::is_broken(super::Rule::Sync);
         self.synced = self.synced.max(upto);
-        self.restored = self.restored.filter(|lost| (self.term_before(self.synced), self.synced) < *lost);
+        self.restored = self.restored.filter(|lost| self.position_before(self.synced) < Some(*lost));
         let (synced, term) = (if skips_sync { self.len() } else { self.synced }, self.term);
         self.acks.retain(|ack| {
             if ack.term == term && ack.upto <= synced {
@@ -390,8 +391,7 @@ impl Replica {
                 if term > self.term {
                     self.step_down(term, &mut out);
                 }
-                let own = (self.term_before(self.len()), self.len());
-                let is_up_to_date = last >= own.max(self.restored.unwrap_or_default());
+                let is_up_to_date = last >= self.position_before(self.len()).max(self.restored);
                 let granted = term == self.term && is_up_to_date && self.voted.is_none_or(|id| id == from);
                 if granted {
                     self.voted = Some(from);
@@ -409,7 +409,7 @@ impl Replica {
                     }
                 }
             }
-            Message::Append { term, before, before_term, entries, commit, sent } => {
+            Message::Append { term, previous, entries, commit, sent } => {
                 if term < self.term {
                     let matched = Err(0);
                     out.push(Output::Send(from, Message::Appended { term: self.term, matched, sent }));
@@ -418,7 +418,8 @@ impl Replica {
                 self.step_down(term, &mut out);
                 (self.leader, self.leader_heard, self.contact) = (Some(from), Some(now), now);
                 self.wait_for_leader(now, rng);
-                if before > self.len() || self.term_before(before) != before_term {
+                let before = previous.map_or(0, |position| position.index + 1);
+                if self.position_before(before) != previous {
                     let hint = Err(self.len().min(before.saturating_sub(1)));
                     out.push(Output::Send(from, Message::Appended { term, matched: hint, sent }));
                     return out;

@@ -54,7 +54,7 @@ impl Replica {
     /// Adopts the vote of a request, or refuses the request. A candidate with a shorter log changes nothing.
     pub(super) fn admit(&mut self, from: u64, message: &Message, out: &mut Vec<Output>) -> bool {
         let is_admitted = match *message {
-            Message::Vote { last, .. } if last < (self.term_before(self.len()), self.len()) => false,
+            Message::Vote { last, .. } if last < self.position_before(self.len()) => false,
             Message::Vote { term, .. } | Message::Append { term, .. } => {
                 self.update_vote(term, Some(from), out)
             }
@@ -96,5 +96,37 @@ impl Replica {
             self.stand(now, rng, &mut out);
         }
         out
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Delivers the first message of `outputs`, and returns what that causes.
+    fn deliver(outputs: Vec<Output>, from: u64, to: &mut Replica) -> Vec<Output> {
+        let message = outputs.into_iter().find_map(|output| match output {
+            Output::Send(_, message) => Some(message),
+            _ => None,
+        });
+        to.receive(from, message.expect("a message"), Instant::now(), &mut Rng::new(1))
+    }
+
+    /// Regression: logs were matched by term, so the loser committed its own entry in place of the takeover.
+    #[test]
+    fn a_takeover_replaces_the_entries_of_a_leader_in_the_same_term() {
+        let (now, mut rng, first) = (Instant::now(), Rng::new(1), LogPosition::default());
+        let entry =
+            Entry { position: first, payload: Payload::Membership(membership(first, &[1, 2], &[1, 2])) };
+        let [mut loser, mut winner] = [1, 2].map(|id| Replica::new(id, vec![1, 2], entry.clone(), now));
+        let vote = deliver(loser.elect(now, &mut rng), 1, &mut winner);
+        deliver(vote, 2, &mut loser);
+        assert_eq!(loser.log_end().last, LogPosition { term: 1, leader: 1, index: 1 });
+
+        winner.append_sole_voter(1, first, now).unwrap();
+        let conflict = deliver(winner.elect(now, &mut rng), 2, &mut loser);
+        assert!(matches!(conflict.last(), Some(Output::Send(2, Message::Appended { matched: Err(_), .. }))));
+        deliver(deliver(conflict, 1, &mut winner), 2, &mut loser);
+        assert_eq!(loser.log[1].position, LogPosition { term: 1, leader: DUMMY_LEADER, index: 1 });
     }
 }
