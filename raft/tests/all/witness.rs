@@ -189,6 +189,24 @@ async fn loser_returns(fences: usize, restarts: bool) {
     }
 }
 
+/// A winner may grant its vote after it has chosen the term of its fence. Both logs then have different entries with the
+/// same term and index.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_takeover_replaces_the_entries_of_a_leader_in_the_same_term() {
+    let tmp = tempfile::tempdir().unwrap();
+    let nodes = pair(tmp.path()).await;
+    partition(&nodes);
+    let last = nodes[1].raft.log_end().await.unwrap().last;
+    let pending = begin_write(&nodes[0], "lost").await;
+    nodes[1].raft.append_sole_voter(last.term, last).await.unwrap();
+    let lost = nodes[0].raft.log_end().await.unwrap().last;
+    assert_eq!(nodes[1].raft.log_end().await.unwrap().last, LogPosition { leader: DUMMY_LEADER, ..lost });
+    nodes[1].raft.elect().await.unwrap();
+    write(&nodes[1], "alone").await;
+    reunite(nodes, 1, &["before", "alone"]).await;
+    pending.await.unwrap().unwrap_err();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fenced_node_acknowledges_nothing_and_names_no_leader() {
     let tmp = tempfile::tempdir().unwrap();
