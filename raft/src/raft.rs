@@ -654,7 +654,10 @@ impl Raft {
     }
 
     /// Stops the node: the core, the endpoint, the log. A leader should [`Raft::hand_over`] first, to avoid an
-    /// election. The directory is unlocked when this returns; the UDP address may be released slightly later.
+    /// election. The directory is unlocked when this returns.
+    ///
+    /// The UDP address is usually released slightly later. But if a peer has just cancelled a handshake, quinn keeps
+    /// the socket open until that connection's idle timeout: twice [`RaftConfig::election_max`], between 4 and 30 s.
     ///
     /// On a full disk, the log waits for space, and the core waits for the log. So the log has to stop waiting first.
     pub async fn shutdown(&self) {

@@ -1,7 +1,7 @@
 //! What the tests share: nodes, their state machine, and wait helpers.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -182,7 +182,18 @@ pub(crate) fn any_port() -> SocketAddr {
     SocketAddr::from(([127, process as u8, (call / 250) as u8, 1 + (call % 250) as u8], 0))
 }
 
+/// Waits until a stopped node has released `addr`. With the long leader timeout, that can take longer than
+/// [`Raft::start`] retries (see [`Raft::shutdown`]).
+async fn wait_until_free(addr: SocketAddr) {
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    while let Err(error) = UdpSocket::bind(addr) {
+        assert!(Instant::now() < deadline, "can't bind {addr}: {error}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
 pub(crate) async fn start_with(config: RaftConfig, machine: Arc<Machine>) -> Result<Node, StartError> {
+    wait_until_free(config.listen).await;
     let (id, dir, leader_timeout) = (config.node_id, config.dir.clone(), config.election_max);
     let echo = Arc::new(Echo::default());
     let raft = Raft::start(config, machine.clone(), echo.clone()).await?;
