@@ -1,6 +1,7 @@
 /* Preloaded into `quire node` by the chaos tests, and only there: shifts the wall clock, and makes writes under
  * the node's data directory slow or fail, as a control file says (see disk.rs for its layout). */
 #define _GNU_SOURCE
+#include <dirent.h>
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
@@ -108,6 +109,14 @@ int futimens(int fd, const struct timespec times[2]) {
     NEXT(futimens);
     if (control && control->write_delay_us && ours(fd)) rest(&control->write_delay_us);
     return real(fd, times);
+}
+
+/* A write that hangs can hold the lock of a directory, which its readers need. */
+DIR *opendir(const char *path) {
+    NEXT(opendir);
+    DIR *dir = real(path);
+    if (dir && control && control->write_delay_us && ours(dirfd(dir))) rest(&control->write_delay_us);
+    return dir;
 }
 
 int fsync(int fd) {

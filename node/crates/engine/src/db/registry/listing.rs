@@ -5,7 +5,6 @@ use super::slots::{Open, Slot};
 use crate::db::apply::applied::Applied;
 use crate::db::database::{Database, DatabaseStatus};
 use crate::db::registry::closed::Closed;
-use crate::db::repair::offline::kept;
 use crate::db::repair::verification::Verification;
 use crate::db::storage::side_file::Durable;
 use quire_node_core::command::{DbDescriptor, DbId};
@@ -92,7 +91,7 @@ impl Registry {
         for status in all.iter_mut().filter(|status| unverified.binary_search(&DbId(status.id)).is_ok()) {
             status.unreadable.get_or_insert_with(|| UNVERIFIED.to_owned());
         }
-        let mut kept = kept::list(&self.directory);
+        let mut kept = lock(&self.kept_files).list(&self.directory);
         for status in &mut all {
             status.kept = kept.remove(&status.name).unwrap_or_default();
             status.repairs = self.context.repair_stats.of(DbId(status.id));

@@ -13,6 +13,7 @@ mod closed;
 mod dropped;
 mod eviction;
 mod for_scrub;
+mod kept_files;
 mod listing;
 mod repair;
 mod slots;
@@ -34,6 +35,7 @@ use crate::db::storage::database_path;
 use crate::db::storage::side_file::{Durable, ScrubMark};
 use crate::runtime::boot::Boot;
 use crate::runtime::clock;
+use kept_files::KeptFiles;
 use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_core::heads::Heads;
 use quire_node_util::files::sync_dir;
@@ -100,6 +102,7 @@ pub struct Registry {
     tombstones: Mutex<Vec<Tombstone>>,
     /// The databases whose files this process has created, and not opened yet.
     created: Mutex<BTreeSet<DbId>>,
+    kept_files: Mutex<KeptFiles>,
 }
 
 impl Registry {
@@ -128,6 +131,7 @@ impl Registry {
             files_released,
             tombstones,
             created: Mutex::default(),
+            kept_files: Mutex::default(),
         })
     }
 
