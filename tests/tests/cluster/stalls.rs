@@ -127,6 +127,23 @@ fn an_app_leaves_a_stalled_follower_once_it_has_a_standby() {
     test.wait("the app to return", || starts(&first) == 2);
 }
 
+/// Regression: the stall ended with each sync, so the app stayed, and the status was healthy now and then.
+#[test]
+fn an_app_leaves_a_follower_whose_every_sync_stalls() {
+    let (test, [disk]) = start(3, [2]);
+    let active = run_app(&test, 2);
+    test.wait("the app", || starts(&active) == 1);
+    let standby = run_app(&test, 3);
+    test.wait("the standby", || standby.stderr_text().contains("standing by"));
+    disk.set_latency(Duration::from_secs(7), Duration::ZERO).unwrap();
+    test.wait("the failover", || {
+        write(&test, "main", 2);
+        starts(&standby) == 1
+    });
+    assert!(!test.node(2).log().contains("the disk works again"));
+    wait_recovered(&test, 2, &disk);
+}
+
 /// Regression: the node gave up the claim and got it back, which restarted the app every second.
 #[test]
 fn an_app_stays_on_a_stalled_node_if_its_standby_is_frozen() {
