@@ -465,8 +465,9 @@ fn check_archive(members: &[Member], findings: &mut Vec<Finding>) {
             findings.push(Finding::new(FaultCause::ArchiveUnverified, "the archive is not verified yet"));
         }
     }
-    let risk = witness::sole_voter(members).map_or("", |_| ", so commits have one copy and no archive");
+    let sole_voter = witness::sole_voter(members).map(|(member, _)| member.label());
     for (node, why) in errors {
+        let risk = if sole_voter == Some(&node) { ", so commits have one copy and no archive" } else { "" };
         let message = format!("the archive fails on node {node}{risk}: {why}");
         let advice = "Until that ends, new commits may be on the nodes' disks only";
         findings.push(Finding::new(FaultCause::ArchiveFailing, &message).advise(advice));

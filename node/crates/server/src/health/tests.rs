@@ -150,6 +150,22 @@ fn the_advice_for_a_sole_voter_names_its_peers_disk() {
     }
 }
 
+/// Regression: a former leader's error was reported as if the sole voter didn't upload either.
+#[test]
+fn commits_lack_the_archive_only_if_it_fails_on_the_sole_voter() {
+    let view = RaftView { intended_voters: 2, intended_ids: [1, 2].into(), ..confirmed() };
+    for (failing, message) in
+        [(0, "fails on node a, so commits have one copy and no archive: x"), (1, "fails on node b: x")]
+    {
+        let mut pair = cluster(2);
+        pair[0]["details"]["witness"] = json!({ "state": "alone" });
+        pair[1]["voter"] = json!(false);
+        pair[failing]["details"]["archive"] = json!({ "error": "x", "failed_on": failing + 1 });
+        let findings = json!(judge(&view, &pair).findings).to_string();
+        assert!(findings.contains(message), "{findings}");
+    }
+}
+
 #[test]
 fn a_slow_voter_is_named_with_its_cause() {
     let mut pair = cluster(2);
