@@ -1,7 +1,9 @@
 //! `quire node`: runs a node until a signal or a fatal error ends it.
 
 use super::configure::{configure, save_address};
+use super::stop_signals::StopSignals;
 use crate::args::local_node;
+use nix::sys::signal::Signal;
 use quire_node_core::lifecycle::Lifecycle;
 use quire_node_engine::config::args::NodeArgs;
 use quire_node_engine::node::Node;
@@ -124,16 +126,16 @@ pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
 
 async fn serve(server: NodeServer) -> anyhow::Result<ExitCode> {
     let node = server.node().clone();
-    let mut term = signal(SignalKind::terminate())?;
-    let mut int = signal(SignalKind::interrupt())?;
+    let mut signals = StopSignals::install()?;
     let gate = start::open_gate(&node)?;
     tokio::spawn(report_restore(node.clone()));
     tokio::spawn(report(node));
     let is_supervised = std::env::var_os(PARENT_PID_VARIABLE).is_some();
+    let wanted: &[Signal] =
+        if is_supervised { &[Signal::SIGINT] } else { &[Signal::SIGINT, Signal::SIGTERM] };
     let result = tokio::select! {
         error = server.failed() => Err(error.into()),
-        _ = term.recv(), if !is_supervised => Ok(ExitCode::SUCCESS),
-        _ = int.recv() => Ok(ExitCode::SUCCESS),
+        received = signals.wait_for(wanted) => received.map(|()| ExitCode::SUCCESS).map_err(Into::into),
     };
     start::stop(server, Some(gate)).await;
     result

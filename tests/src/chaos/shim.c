@@ -5,6 +5,7 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <signal.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -137,6 +138,14 @@ int posix_fallocate(int fd, off_t at, off_t len) {
 int posix_fallocate64(int fd, off64_t at, off64_t len) {
     NEXT(posix_fallocate64);
     return fails(fd, 0) ? errno : real(fd, at, len);
+}
+
+/* With QUIRE_CHAOS_SIGTERM, that signal arrives at the moment when it gets a handler. */
+int sigaction(int number, const struct sigaction *restrict action, struct sigaction *restrict old) {
+    NEXT(sigaction);
+    int result = real(number, action, old);
+    if (number == SIGTERM && action && getenv("QUIRE_CHAOS_SIGTERM")) raise(number);
+    return result;
 }
 
 static int64_t offset(void) { return control ? control->clock_offset_ns : 0; }

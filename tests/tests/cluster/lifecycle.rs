@@ -244,6 +244,19 @@ fn one_of_two_voters_that_stops_right_after_its_start_leaves_the_other_writable(
     }
 }
 
+/// Regression: the signal was lost, and the node ran on.
+#[test]
+fn a_node_stops_on_a_signal_that_arrives_while_it_installs_its_handler() {
+    let mut test = TestCluster::prepare(1, &[]);
+    let library = quire_tests::chaos::disk::build(test.dir.path()).unwrap();
+    test.node_mut(1).env = vec![
+        ("LD_PRELOAD".into(), library.display().to_string()),
+        ("QUIRE_CHAOS_SIGTERM".into(), "1".into()),
+    ];
+    test.start_node(1);
+    assert!(test.wait_exit(1).success());
+}
+
 fn wait_intended_voters(test: &TestCluster, id: u64, count: &str) {
     let intended = || get(&test.node(id).http, "/config").json()["settings"]["voters"] == count;
     test.wait(&format!("{count} intended voters"), || test.node(id).is_responding() && intended());
