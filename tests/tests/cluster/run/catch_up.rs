@@ -152,7 +152,7 @@ fn a_node_of_an_earlier_version_catches_up_before_the_app_starts(released: &Prog
 #[test]
 fn a_restart_of_the_app_waits_for_a_quorum() {
     let (test, machine) = (TestCluster::start(3, &[QUICK_ELECTIONS]), Machine::new());
-    let script = "echo up; test -e fail && exit 0; until test -e fail; do sleep 0.05; done; exit 1";
+    let script = "test -e fail && exec echo up; echo up; until test -e fail; do sleep 0.05; done; exit 1";
     let arguments = ["--restart", "--", "sh", "-c", script];
     let run = Run::start(&machine, run_on(&machine, &test.node(1).dir, &arguments));
     wait("the app", || run.output() == "up\n").unwrap();
