@@ -182,18 +182,10 @@ pub(crate) fn any_port() -> SocketAddr {
     SocketAddr::from(([127, process as u8, (call / 250) as u8, 1 + (call % 250) as u8], 0))
 }
 
-/// Waits until a stopped node has released `addr`. With the long leader timeout, that can take longer than
-/// [`Raft::start`] retries (see [`Raft::shutdown`]).
-async fn wait_until_free(addr: SocketAddr) {
-    let deadline = Instant::now() + TEST_TIMEOUT;
-    while let Err(error) = UdpSocket::bind(addr) {
-        assert!(Instant::now() < deadline, "can't bind {addr}: {error}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
 pub(crate) async fn start_with(config: RaftConfig, machine: Arc<Machine>) -> Result<Node, StartError> {
-    wait_until_free(config.listen).await;
+    // With the long leader timeout, a stopped node can keep its address for longer than `Raft::start` retries (see
+    // `Raft::shutdown`).
+    until(&format!("{} is free", config.listen), || UdpSocket::bind(config.listen).is_ok()).await;
     let (id, dir, leader_timeout) = (config.node_id, config.dir.clone(), config.election_max);
     let echo = Arc::new(Echo::default());
     let raft = Raft::start(config, machine.clone(), echo.clone()).await?;
