@@ -1,0 +1,97 @@
+//! What one command contributes to its app's status.
+
+use super::{AppFault, OnNode};
+use crate::{Ending, ExitRecord, FilesReport, NodeApps, RunReport, released};
+use quire_node_core::faults::{FaultCause, Severity};
+
+/// A command, connected or departed, with its node.
+#[derive(Clone, Copy)]
+pub(super) struct Run<'a> {
+    pub id: u64,
+    pub node: &'a NodeApps,
+    pub report: &'a RunReport,
+}
+
+impl Run<'_> {
+    pub(super) fn on_node<T>(&self, item: T) -> OnNode<T> {
+        OnNode { node: self.id.to_string(), item }
+    }
+
+    pub(super) fn recent_failures(&self) -> usize {
+        self.report.recent_failures(self.node.time)
+    }
+
+    /// A command of 0.3.0 or earlier may be a service.
+    pub(super) fn is_one_off(&self) -> bool {
+        !self.report.is_service && self.report.version.is_some()
+    }
+
+    pub(super) fn has_departed(&self) -> bool {
+        self.report.ending.is_some()
+    }
+
+    /// The state of its files, if some command of the app has `--files`.
+    pub(super) fn files(&self) -> FilesReport {
+        let Some(mut files) = self.report.files.clone() else {
+            return FilesReport {
+                problem: Some("its command has no --files".into()),
+                ..FilesReport::default()
+            };
+        };
+        // That command's own message advises another name, which would run the app twice.
+        if released::is_too_old_for_files(self.report) {
+            files.problem = Some("its `quire run` is too old to read the app's files".into());
+        }
+        for file in &mut files.skipped {
+            file.is_special = released::is_special(file);
+        }
+        files
+    }
+
+    pub(super) fn exits(&self) -> impl Iterator<Item = OnNode<ExitRecord>> {
+        let exits = self.report.exits.iter();
+        exits.map(|exit| self.on_node(ExitRecord { cause: released::exit_cause(exit), ..exit.clone() }))
+    }
+
+    pub(super) fn faults(&self) -> Vec<AppFault> {
+        let mut faults = if self.is_one_off() { Vec::new() } else { self.faults_of_service() };
+        if self.has_departed() || self.report.is_silent {
+            return faults;
+        }
+        // Nothing that a one-off command does fails the status.
+        let worst = if self.is_one_off() { Severity::Warning } else { Severity::Degraded };
+        for fault in &self.report.faults {
+            faults.push(AppFault { level: released::level(fault).min(worst), ..fault.clone() });
+        }
+        faults
+    }
+
+    /// The faults that follow from the command's state, beside those that it lists itself.
+    fn faults_of_service(&self) -> Vec<AppFault> {
+        let RunReport { ending, is_silent, hook_error, health_error, .. } = self.report;
+        match ending {
+            Some(Ending::Failed) => vec![self.failure()],
+            Some(_) => Vec::new(),
+            None if *is_silent => {
+                vec![AppFault::of_command(FaultCause::CommandSilent, "its `quire run` doesn't respond")]
+            }
+            None => {
+                let hook = hook_error.iter().map(|why| AppFault::of_command(FaultCause::HookFailed, why));
+                let health =
+                    health_error.iter().map(|why| AppFault::of_command(FaultCause::AppUnhealthy, why));
+                hook.chain(health).collect()
+            }
+        }
+    }
+
+    /// The fault of a command that has failed.
+    fn failure(&self) -> AppFault {
+        let mut fault = AppFault::of_command(FaultCause::CommandFailed, "its `quire run` has failed");
+        let Some(exit) = self.report.exits.first() else { return fault };
+        fault.problem += &format!(" ({})", exit.reason);
+        if let Some(remedy) = &exit.remedy {
+            fault.remedy = Some(format!("{remedy}. Then restart its `quire run`"));
+        }
+        fault
+    }
+}

@@ -1,0 +1,212 @@
+use super::*;
+use crate::record::{AppDeclaration, AppRecord, AppRecords};
+use crate::{AppPhase, ClaimReport, Ending, ExitCause, NodeApps, RunReport};
+use std::collections::BTreeSet;
+
+const NOW: u64 = 1_000_000;
+
+/// A node with one `quire run`. Times are seconds ago.
+fn node(started: Option<u64>, failures: &[u64]) -> NodeApps {
+    let exit = |ago: &u64| ExitRecord { time: NOW - ago * 1000, failed: true, ..ExitRecord::default() };
+    let run = RunReport {
+        app: "shop".into(),
+        single: true,
+        since: started.map(|ago| NOW - ago * 1000),
+        exits: failures.iter().map(exit).collect(),
+        ..RunReport::default()
+    };
+    NodeApps { time: NOW, runs: vec![run], ..NodeApps::default() }
+}
+
+fn app<const N: usize>(nodes: [NodeApps; N]) -> AppStatus {
+    let [app] = statuses(&(1..).zip(nodes).collect(), &AppRecords::new()).try_into().unwrap();
+    app
+}
+
+#[test]
+fn an_app_is_crash_looping_until_it_has_moved_or_stays_up() {
+    assert_eq!(app([node(None, &[])]).state, AppState::Down);
+    assert_eq!(app([node(Some(1), &[2, 3])]).state, AppState::Running);
+    assert_eq!(app([node(Some(1), &[2, 3, 4])]).state, AppState::CrashLooping);
+    assert_eq!(app([node(None, &[2, 3, 4])]).state, AppState::CrashLooping);
+    assert_eq!(app([node(Some(60), &[62, 63, 64])]).state, AppState::Running);
+    assert_eq!(app([node(Some(1), &[2, 3, 300])]).state, AppState::Running);
+    assert_eq!(app([node(Some(1), &[4]), node(None, &[2, 6])]).state, AppState::CrashLooping);
+    let moved = app([node(None, &[2, 3, 4]), node(Some(1), &[])]);
+    assert_eq!((moved.state, moved.node.as_deref()), (AppState::Running, Some("2")));
+    assert_eq!((moved.standby, moved.exits.len()), (vec!["1".to_owned()], 3));
+}
+
+/// Regression: an app that served again was crash-looping for a minute.
+#[test]
+fn a_pass_ends_a_series_of_failed_starts() {
+    let state = |phase, cause| {
+        let mut node = node(Some(4), &[5, 6, 7]);
+        node.runs[0].phase = Some(phase);
+        node.runs[0].exits.iter_mut().for_each(|exit| exit.cause = cause);
+        app([node]).state
+    };
+    assert_eq!(state(AppPhase::Healthy, ExitCause::FailedStart), AppState::Running);
+    assert_eq!(state(AppPhase::Starting, ExitCause::FailedStart), AppState::CrashLooping);
+    assert_eq!(state(AppPhase::Healthy, ExitCause::Other), AppState::CrashLooping);
+}
+
+/// Regression: for five minutes after failed deploys, each move was a crash loop.
+#[test]
+fn a_move_does_not_revive_old_failures() {
+    let mut left = node(None, &[2]);
+    assert_eq!(app([left.clone(), node(Some(1), &[70, 80, 90])]).state, AppState::CrashLooping);
+    left.runs[0].exits[0].failed = false;
+    assert_eq!(app([left, node(Some(1), &[70, 80, 90])]).state, AppState::Running);
+}
+
+#[test]
+fn claims_locate_an_app_whose_command_or_node_is_older() {
+    let claims = |holder, since| vec![ClaimReport { app: "shop".into(), holder: Some(holder), since }];
+    let old_command = app([NodeApps { claims: claims(1, Some(7)), ..NodeApps::default() }]);
+    assert_eq!((old_command.state, old_command.since), (AppState::Running, Some(7)));
+    let old_node = app([NodeApps { claims: claims(2, None), ..node(None, &[]) }]);
+    assert_eq!((old_node.state, old_node.node.as_deref()), (AppState::Running, Some("2")));
+    let backoff = app([NodeApps { claims: claims(1, Some(7)), ..node(None, &[1]) }]);
+    assert_eq!(backoff.state, AppState::Down);
+}
+
+/// A node of this version with a service, in the state that `change` gives it.
+fn service(single: bool, change: impl Fn(&mut RunReport)) -> NodeApps {
+    let mut node = NodeApps { version: Some("9".into()), ..node(Some(1), &[]) };
+    let run = &mut node.runs[0];
+    (run.single, run.is_service, run.version) = (single, true, Some("9".into()));
+    run.phase = Some(AppPhase::Healthy);
+    change(run);
+    if run.ending.is_some() {
+        run.since = None;
+        std::mem::swap(&mut node.runs, &mut node.departed);
+    }
+    node
+}
+
+fn recorded<const N: usize>(nodes: [NodeApps; N]) -> AppStatus {
+    let nodes: BTreeMap<u64, NodeApps> = (1..).zip(nodes).collect();
+    let declare = |node: &NodeApps| {
+        node.runs.iter().chain(&node.departed).fold(Default::default(), AppDeclaration::with)
+    };
+    let declared = nodes.iter().map(|(id, node)| (*id, declare(node))).collect();
+    let records = [("shop".into(), AppRecord { nodes: declared, ..AppRecord::default() })].into();
+    let [app] = statuses(&nodes, &records).try_into().unwrap();
+    app
+}
+
+#[test]
+fn a_recorded_app_is_missed() {
+    for single in [false, true] {
+        let ended = |ending| service(single, move |run| run.ending = Some(ending));
+        let stopped = recorded([service(single, |_| ()), ended(Ending::Stopped)]);
+        assert_eq!((stopped.state, stopped.faults), (AppState::Running, vec![]));
+        assert_eq!(stopped.stopped, ["2"]);
+        let failed = recorded([service(single, |_| ()), ended(Ending::Failed)]);
+        assert_eq!((failed.state, failed.faults[0].node.as_str()), (AppState::Running, "2"));
+        assert!(failed.stopped.is_empty());
+        assert_eq!(recorded([ended(Ending::Stopped), ended(Ending::Stopped)]).state, AppState::Down);
+        // `quire app remove` has deleted the record.
+        assert_eq!(statuses(&[(1, ended(Ending::Failed))].into(), &AppRecords::new()), []);
+    }
+}
+
+#[test]
+fn a_restored_app_is_down_until_a_command_of_its_kind_starts() {
+    for single in [false, true] {
+        let declared = |single| Some(AppDeclaration::default().with(&service(single, |_| ()).runs[0]));
+        let mut record = AppRecord::default();
+        record.declare(7, declared(single), |_| true);
+        record = record.without_nodes();
+        record.declare(1, declared(!single), |id| id == 1);
+        record.declare(1, None, |id| id == 1);
+        let all = statuses(&[(1, NodeApps::default())].into(), &[("shop".into(), record.clone())].into());
+        assert_eq!(Vec::from_iter(all.iter().map(|it| (it.single, it.state))), [(single, AppState::Down)]);
+        record.declare(1, declared(single), |id| id == 1);
+        assert_eq!(Vec::from_iter(record.nodes.into_keys()), [1]);
+    }
+}
+
+/// Regression: a worker on the same database hid that the server was stopped.
+#[test]
+fn each_command_with_a_default_name_is_missed() {
+    let stopped = |is_named| {
+        let departed = service(false, |run| (run.is_named, run.ending) = (is_named, Some(Ending::Stopped)));
+        recorded([NodeApps { departed: departed.departed, ..service(false, |_| ()) }]).stopped.len()
+    };
+    assert_eq!([stopped(false), stopped(true)], [1, 0]);
+}
+
+/// Regression: such a standby was ready, and a second app waited for ever.
+#[test]
+fn a_standby_must_be_the_same_app() {
+    let active = || service(true, |run| run.data = ["orders".into()].into());
+    let standby = |command: &str, data: &str| {
+        service(true, |run| {
+            (run.since, run.phase) = (None, Some(AppPhase::Standby));
+            (run.command, run.data) = (command.into(), [data.into()].into());
+        })
+    };
+    let same = recorded([active(), standby("other release", "orders")]);
+    assert_eq!((same.ready.len(), same.faults.len()), (1, 0));
+    let lacking = recorded([active(), standby("", "other")]);
+    assert!(lacking.ready.is_empty() && lacking.faults[0].item.problem.ends_with("database orders"));
+    assert!(recorded([active(), standby("", "data.dir")]).faults[0].item.problem.contains("has --dir"));
+    let runs = [active().runs, standby("worker", "orders").runs].concat();
+    assert!(recorded([NodeApps { runs, ..active() }]).faults[0].item.problem.contains("only one runs"));
+}
+
+/// Regression: the worker never started, and the status was healthy.
+#[test]
+fn a_worker_is_down_beside_an_earlier_command() {
+    let worker = service(false, |run| {
+        (run.app, run.with) = ("shop.worker".into(), Some("shop".into()));
+        (run.since, run.phase) = (None, Some(AppPhase::Standby));
+    });
+    let nodes = [(1, AppDeclaration::default().with(&worker.runs[0]))].into();
+    let records = [("shop.worker".into(), AppRecord { nodes, ..AppRecord::default() })].into();
+    for (paths, state) in [(None, AppState::Down), (Some(BTreeSet::new()), AppState::Moving)] {
+        let mut node = service(true, |run| run.paths.clone_from(&paths));
+        node.runs.extend(worker.runs.clone());
+        assert_eq!(statuses(&[(1, node)].into(), &records)[1].state, state);
+    }
+}
+
+/// Regression: a reason was cut at its first period, and the rest was taken for advice.
+#[test]
+fn a_failed_command_has_its_whole_reason_and_its_remedy() {
+    let app = recorded([service(true, |run| {
+        let exit = ExitRecord::failure(NOW, "St. Louis.db has content".into());
+        run.record_exit(ExitRecord { remedy: Some("Move it".into()), ..exit });
+        run.ending = Some(Ending::Failed);
+    })]);
+    let AppFault { problem, remedy, .. } = &app.faults[0].item;
+    assert_eq!(problem, "its `quire run` has failed (St. Louis.db has content)");
+    assert_eq!(remedy.as_deref(), Some("Move it. Then restart its `quire run`"));
+}
+
+#[test]
+fn the_words_of_released_commands_become_facts() {
+    let files =
+        r#"{"problem": "it belongs to a newer Quire", "skipped": [{"reason": "a pipe or a device"}]}"#;
+    let app =
+        recorded([service(true, |run| (run.version, run.files) = (None, serde_json::from_str(files).ok()))]);
+    assert_eq!(app.too_old, ["1"]);
+    assert!(app.files[0].item.skipped[0].is_special);
+}
+
+#[test]
+fn a_running_process_is_not_enough() {
+    let problems = |change: fn(&mut RunReport)| {
+        Vec::from_iter(recorded([service(true, change)]).faults.into_iter().map(|it| it.item.problem))
+    };
+    assert_eq!(problems(|_| ()), [""; 0]);
+    assert_eq!(problems(|run| run.is_silent = true), ["its `quire run` doesn't respond"]);
+    assert_eq!(problems(|run| run.hook_error = Some("x".into())), ["x"]);
+    let frozen = recorded([service(false, |run| run.health_error = Some("x".into()))]);
+    assert_eq!((frozen.state, frozen.faults.len()), (AppState::Unhealthy, 1));
+    let starting = |run: &mut RunReport| (run.has_health, run.phase) = (true, Some(AppPhase::Starting));
+    assert_eq!(recorded([service(true, starting)]).state, AppState::Starting);
+    assert_eq!(recorded([service(true, |run| run.version = None)]).outdated, ["1"]);
+}
