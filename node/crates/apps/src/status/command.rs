@@ -12,6 +12,11 @@ pub(super) struct Run<'a> {
     pub report: &'a RunReport,
 }
 
+/// Those commands that haven't departed.
+pub(super) fn connected<'a>(runs: &[Run<'a>]) -> Vec<Run<'a>> {
+    runs.iter().filter(|run| !run.has_departed()).copied().collect()
+}
+
 impl Run<'_> {
     pub(super) fn on_node<T>(&self, item: T) -> OnNode<T> {
         OnNode { node: self.id.to_string(), item }
@@ -24,6 +29,11 @@ impl Run<'_> {
     /// A command of 0.3.0 or earlier may be a service.
     pub(super) fn is_one_off(&self) -> bool {
         !self.report.is_service && self.report.version.is_some()
+    }
+
+    /// Whether its app has a process.
+    pub(super) fn is_running(&self) -> bool {
+        self.report.since.is_some()
     }
 
     pub(super) fn has_departed(&self) -> bool {

@@ -21,7 +21,7 @@ pub(super) fn instances(name: &str, runs: &[Run<'_>], is_expected: bool) -> Vec<
             if run.faults().iter().all(|fault| fault.level == Severity::Ok) {
                 ready.insert(run.id);
             }
-        } else if run.report.since.is_some() || !run.report.exits.is_empty() {
+        } else if run.is_running() || !run.report.exits.is_empty() {
             started.push(run);
         }
         // Any other command is about to start its app, which is no outage.

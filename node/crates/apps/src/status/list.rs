@@ -11,85 +11,129 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Derives the status of each app. The result is sorted by name.
 pub fn statuses(nodes: &BTreeMap<u64, NodeApps>, records: &AppRecords) -> Vec<AppStatus> {
-    let runs = nodes.iter().flat_map(|(&id, node)| {
-        node.runs.iter().chain(&node.departed).map(move |report| Run { id, node, report })
-    });
-    let is_expected =
-        |run: &Run<'_>| records.get(&run.report.app).is_some_and(|it| it.nodes.contains_key(&run.id));
-    let (one_offs, services): (Vec<_>, Vec<_>) = runs.partition(Run::is_one_off);
-    let claimed = || nodes.values().flat_map(|node| &node.claims).map(|claim| &claim.app);
-    let names: BTreeSet<&String> =
-        services.iter().map(|run| &run.report.app).chain(claimed()).chain(records.keys()).collect();
-    let mut all = Vec::new();
-    for (name, single) in names.into_iter().flat_map(|name| [(name, true), (name, false)]) {
-        let is_part = |run: &&Run<'_>| {
-            run.report.app == *name
-                && run.report.single == single
-                && (!run.has_departed() || is_expected(run))
-        };
-        let runs: Vec<Run<'_>> = services.iter().filter(is_part).copied().collect();
-        let declared = records.get(name).into_iter().flat_map(|record| &record.nodes);
-        let mut declared = declared.filter(|(_, it)| it.has(single));
-        let expected: Vec<u64> = declared.clone().map(|(id, _)| *id).collect();
-        let mut rows = match single {
-            false => instances(name, &runs, !expected.is_empty()),
-            true if runs.is_empty() && expected.is_empty() && claimed().all(|app| app != name) => continue,
-            true => vec![single_status(name, &runs, nodes, records.get(name).and_then(AppRecord::target))],
-        };
-        // A node that doesn't respond is reported as such.
-        let is_stopped = |id: &&u64| {
-            let is_accounted_for =
-                |run: &Run<'_>| run.id == **id && matches!(run.report.ending, None | Some(Ending::Failed));
-            let has_claim = |node: &NodeApps| single && node.claims.iter().any(|claim| claim.app == *name);
-            // Commands with a default name may be different programs, such as a server and its worker.
-            let is_missing = |run: &Run<'_>| {
-                run.id == **id
-                    && !single
-                    && !run.report.is_named
-                    && run.report.ending == Some(Ending::Stopped)
-            };
-            nodes.get(*id).is_some_and(|node| !has_claim(node)) && !runs.iter().any(is_accounted_for)
-                || runs.iter().any(is_missing)
-        };
-        if let Some(first) = rows.first_mut() {
-            first.stopped = expected.iter().filter(is_stopped).map(u64::to_string).collect();
-            first.revert = records.get(name).filter(|_| single).and_then(|record| record.revert);
-            first.optional = !single
-                && declared.all(|(_, it)| it.is_optional)
-                && runs.iter().all(|run| run.report.ending == Some(Ending::Stopped));
-        }
-        all.extend(rows);
-    }
-    excuse_workers(&mut all, &services);
-    for run in one_offs {
-        let status = status(&run.report.app, &[run], None);
-        match status.state {
-            AppState::CrashLooping => all.push(AppStatus { state: AppState::Failing, ..status }),
-            // It is about to start its app, or to exit after it.
-            AppState::Down => {}
-            _ => all.push(status),
+    let mut names = BTreeSet::from_iter(records.keys());
+    let (mut one_offs, mut services) = (Vec::new(), Vec::new());
+    for (&id, node) in nodes {
+        names.extend(node.claims.iter().map(|claim| &claim.app));
+        for report in node.runs.iter().chain(&node.departed) {
+            let run = Run { id, node, report };
+            if run.is_one_off() {
+                one_offs.push(run);
+            } else {
+                names.insert(&report.app);
+                services.push(run);
+            }
         }
     }
+
+    let (mut all, unrecorded) = (Vec::new(), AppRecord::default());
+    for name in names {
+        let service = Service { name, record: records.get(name).unwrap_or(&unrecorded), nodes };
+        all.extend(service.with_single(&services));
+        all.extend(service.without_single(&services));
+    }
+    for index in 0..all.len() {
+        if is_waiting_worker(&all[index], &all, &services) {
+            all[index].state = AppState::Moving;
+        }
+    }
+    all.extend(one_offs.into_iter().filter_map(one_off_status));
     all.sort_by(|one, other| one.name.cmp(&other.name));
     all
 }
 
-/// A worker that waits is down only if its app runs on a node that has no such worker, or under a command of 0.4.0 or
-/// earlier, which admits none.
-fn excuse_workers(all: &mut [AppStatus], runs: &[Run<'_>]) {
-    let admits = |app: &String| {
-        runs.iter().any(|it| it.report.app == *app && it.report.since.is_some() && it.report.paths.is_some())
-    };
-    let running = all.iter().filter(|app| app.single && app.state == AppState::Running);
-    let nodes: BTreeMap<_, _> =
-        running.filter_map(|app| Some((app.name.clone(), app.node.clone()?))).collect();
-    let apps: BTreeSet<_> = all.iter().filter(|app| app.single).map(|app| app.name.clone()).collect();
-    for worker in all.iter_mut().filter(|it| it.state == AppState::Down && !it.standby.is_empty()) {
-        let is_due = |app| {
-            apps.contains(app) && nodes.get(app).is_none_or(|node| worker.ready.contains(node) && admits(app))
-        };
-        if worker.with.as_ref().is_some_and(is_due) {
-            worker.state = AppState::Moving;
+/// An app that is meant to keep running. Commands with and without `--single` may share its name.
+struct Service<'a> {
+    name: &'a str,
+    record: &'a AppRecord,
+    nodes: &'a BTreeMap<u64, NodeApps>,
+}
+
+impl Service<'_> {
+    fn with_single(&self, services: &[Run<'_>]) -> Option<AppStatus> {
+        let (runs, expected) = (self.runs(services, true), self.expected_nodes(true));
+        let is_claimed = self.nodes.values().any(|node| self.is_claimed_by(node));
+        if runs.is_empty() && expected.is_empty() && !is_claimed {
+            return None;
         }
+        let mut status = single_status(self.name, &runs, self.nodes, self.record.target());
+        status.revert = self.record.revert;
+        for id in expected {
+            // A node that doesn't respond is reported as such.
+            let Some(node) = self.nodes.get(&id) else { continue };
+            if !self.is_claimed_by(node) && !is_accounted_for(id, &runs) {
+                status.stopped.push(id.to_string());
+            }
+        }
+        Some(status)
+    }
+
+    fn without_single(&self, services: &[Run<'_>]) -> Vec<AppStatus> {
+        let (runs, expected) = (self.runs(services, false), self.expected_nodes(false));
+        let mut rows = instances(self.name, &runs, !expected.is_empty());
+        let Some(first) = rows.first_mut() else { return rows };
+        let is_stopped = |run: &Run<'_>| run.report.ending == Some(Ending::Stopped);
+        let is_optional = expected.iter().all(|id| self.record.nodes[id].is_optional);
+        first.optional = is_optional && runs.iter().all(is_stopped);
+        for id in expected {
+            let has_none = self.nodes.contains_key(&id) && !is_accounted_for(id, &runs);
+            // Commands with a default name may be different programs, such as a server and its worker.
+            let lacks_one = runs.iter().any(|run| run.id == id && !run.report.is_named && is_stopped(run));
+            if has_none || lacks_one {
+                first.stopped.push(id.to_string());
+            }
+        }
+        rows
+    }
+
+    /// Its commands with, or without, `--single`. One that has departed counts only while its node is in the record.
+    fn runs<'r>(&self, services: &[Run<'r>], single: bool) -> Vec<Run<'r>> {
+        let mut runs = Vec::new();
+        for &run in services {
+            let is_own = run.report.app == self.name && run.report.single == single;
+            let is_forgotten = run.has_departed() && !self.record.nodes.contains_key(&run.id);
+            if is_own && !is_forgotten {
+                runs.push(run);
+            }
+        }
+        runs
+    }
+
+    /// The nodes that should have a command with, or without, `--single`.
+    fn expected_nodes(&self, single: bool) -> Vec<u64> {
+        self.record.nodes.iter().filter(|(_, declared)| declared.has(single)).map(|(id, _)| *id).collect()
+    }
+
+    fn is_claimed_by(&self, node: &NodeApps) -> bool {
+        node.claims.iter().any(|claim| claim.app == self.name)
+    }
+}
+
+/// Whether a node has a command that is connected, or whose failure is listed as a fault.
+fn is_accounted_for(id: u64, runs: &[Run<'_>]) -> bool {
+    runs.iter().any(|run| run.id == id && matches!(run.report.ending, None | Some(Ending::Failed)))
+}
+
+/// Whether a worker runs nowhere only because it waits for its app.
+fn is_waiting_worker(worker: &AppStatus, all: &[AppStatus], runs: &[Run<'_>]) -> bool {
+    if worker.state != AppState::Down || worker.standby.is_empty() {
+        return false;
+    }
+    let Some(name) = &worker.with else { return false };
+    let Some(app) = all.iter().find(|app| app.single && app.name == *name) else { return false };
+    let (AppState::Running, Some(node)) = (app.state, &app.node) else { return true };
+    // A command of 0.4.0 or earlier reports no paths, and admits no worker.
+    let admits_workers =
+        runs.iter().any(|run| run.report.app == *name && run.is_running() && run.report.paths.is_some());
+    admits_workers && worker.ready.contains(node)
+}
+
+fn one_off_status(run: Run<'_>) -> Option<AppStatus> {
+    let status = status(&run.report.app, &[run], None);
+    match status.state {
+        AppState::CrashLooping => Some(AppStatus { state: AppState::Failing, ..status }),
+        // It is about to start its app, or to exit after it.
+        AppState::Down => None,
+        _ => Some(status),
     }
 }

@@ -1,6 +1,6 @@
 //! Sums up the commands of one app: its state, and what they report.
 
-use super::command::Run;
+use super::command::{Run, connected};
 use super::{AppState, AppStatus};
 use crate::{
     AppPhase, CRASH_LOOP_FAILURES, ExitCause, ExitRecord, FAILURE_WINDOW, MAX_EXITS, Unreplicated, elapsed,
@@ -10,6 +10,93 @@ use std::time::Duration;
 
 /// A crash loop is over once the app has run this long.
 const STABLE_UPTIME: Duration = Duration::from_secs(60);
+
+/// Where an app runs.
+#[derive(Clone, Copy)]
+pub(super) struct Location {
+    pub node: u64,
+    /// See [`AppStatus::since`].
+    pub since: Option<u64>,
+}
+
+/// The status of one app. `holder` counts if none of `runs` is running it.
+pub(super) fn status(name: &str, runs: &[Run<'_>], holder: Option<Location>) -> AppStatus {
+    let connected = connected(runs);
+    let active = find_active(&connected);
+    let location = active.map(|run| Location { node: run.id, since: run.report.since }).or(holder);
+    let state = match (active, holder) {
+        (Some(active), _) => state_of_active(active, runs),
+        (None, Some(_)) => AppState::Running,
+        (None, None) if failure_streak(runs).len() >= CRASH_LOOP_FAILURES => AppState::CrashLooping,
+        (None, None) => AppState::Down,
+    };
+    let mut status = AppStatus {
+        name: name.to_owned(),
+        with: runs.iter().find_map(|run| run.report.with.clone()),
+        state,
+        is_settling: state == AppState::Starting && active.is_some_and(|run| run.report.responds),
+        node: location.map(|location| location.node.to_string()),
+        since: location.and_then(|location| location.since),
+        ..AppStatus::default()
+    };
+    for run in runs {
+        status.recent_failures += run.recent_failures();
+        status.exits.extend(run.exits());
+        status.faults.extend(run.faults().into_iter().map(|fault| run.on_node(fault)));
+    }
+    status.exits.sort_by_key(|exit| std::cmp::Reverse(exit.item.time));
+    status.exits.truncate(MAX_EXITS);
+
+    // A fault that names the added or missing flag says more than "no --files".
+    let needs_files = connected.iter().any(|run| run.report.files.is_some())
+        && connected.iter().all(|run| run.report.path_fault().is_none());
+    for run in &connected {
+        add_connected(&mut status, run);
+        if needs_files || run.report.files.is_some() {
+            status.files.push(run.on_node(run.files()));
+        }
+    }
+    status
+}
+
+/// Adds what matters only while a command is connected.
+fn add_connected(status: &mut AppStatus, run: &Run<'_>) {
+    if run.node.version.is_some() && run.node.version != run.report.version {
+        status.outdated.push(run.id.to_string());
+    }
+    if run.report.version.is_none() {
+        status.unversioned.push(run.id.to_string());
+    }
+    if released::is_too_old_for_files(run.report) {
+        status.too_old.push(run.id.to_string());
+    }
+    if let Some(release) = &run.report.release {
+        status.releases.insert(run.id.to_string(), release.clone());
+    }
+    if run.report.unreplicated != Unreplicated::default() {
+        status.unreplicated.push(run.on_node(run.report.unreplicated.clone()));
+    }
+}
+
+/// The command that runs the app, and has started it last.
+fn find_active<'a, 'r>(connected: &'a [Run<'r>]) -> Option<&'a Run<'r>> {
+    let has_lost_claim = |run: &Run<'_>| run.report.single && run.report.is_silent;
+    let running = connected.iter().filter(|run| run.is_running() && !has_lost_claim(run));
+    running.max_by_key(|run| run.report.since)
+}
+
+fn state_of_active(active: &Run<'_>, runs: &[Run<'_>]) -> AppState {
+    if failure_streak(runs).len() >= CRASH_LOOP_FAILURES && !has_recovered(active, runs) {
+        return AppState::CrashLooping;
+    }
+    if active.report.health_error.is_some() {
+        return AppState::Unhealthy;
+    }
+    if active.report.has_health && active.report.phase == Some(AppPhase::Starting) {
+        return AppState::Starting;
+    }
+    AppState::Running
+}
 
 /// The recent failures since the app last ran until Quire stopped it.
 fn failure_streak<'a>(runs: &[Run<'a>]) -> Vec<&'a ExitRecord> {
@@ -34,55 +121,4 @@ fn has_recovered(active: &Run<'_>, runs: &[Run<'_>]) -> bool {
     let crashes =
         failure_streak(runs).into_iter().filter(|exit| exit.cause != ExitCause::FailedStart).count();
     active.report.phase.is_some_and(|phase| phase != AppPhase::Starting) && crashes < CRASH_LOOP_FAILURES
-}
-
-/// The status of one app. `holder` gives the app's node and start time if none of `runs` is running it.
-pub(super) fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> AppStatus {
-    let connected = || runs.iter().filter(|run| !run.has_departed());
-    // A silent command loses its claim.
-    let running =
-        connected().filter(|run| run.report.since.is_some() && !(run.report.single && run.report.is_silent));
-    let active = running.max_by_key(|run| run.report.since);
-    let location = active.map(|run| (run.id, run.report.since)).or(holder);
-    let failures: usize = runs.iter().map(Run::recent_failures).sum();
-    let has_recovered = active.map_or(holder.is_some(), |active| has_recovered(active, runs));
-    let state = match active.map(|run| run.report) {
-        _ if failure_streak(runs).len() >= CRASH_LOOP_FAILURES && !has_recovered => AppState::CrashLooping,
-        Some(run) if run.health_error.is_some() => AppState::Unhealthy,
-        Some(run) if run.has_health && run.phase == Some(AppPhase::Starting) => AppState::Starting,
-        _ if location.is_some() => AppState::Running,
-        _ => AppState::Down,
-    };
-    let mut exits: Vec<_> = runs.iter().flat_map(Run::exits).collect();
-    exits.sort_by_key(|exit| std::cmp::Reverse(exit.item.time));
-    exits.truncate(MAX_EXITS);
-    let faults = runs.iter().flat_map(|run| run.faults().into_iter().map(|fault| run.on_node(fault)));
-    let outdated =
-        connected().filter(|run| run.node.version.is_some() && run.node.version != run.report.version);
-    let unreplicated = connected().filter(|run| run.report.unreplicated != Unreplicated::default());
-    let unversioned = connected().filter(|run| run.report.version.is_none());
-    let too_old = connected().filter(|run| released::is_too_old_for_files(run.report));
-    let releases = connected().filter_map(|run| Some((run.id.to_string(), run.report.release.clone()?)));
-    // A fault that names the added or missing flag says more than "no --files".
-    let needs_files = connected().any(|run| run.report.files.is_some())
-        && connected().all(|run| run.report.path_fault().is_none());
-    let files = connected().filter(|run| needs_files || run.report.files.is_some());
-    AppStatus {
-        name: name.to_owned(),
-        with: runs.iter().find_map(|run| run.report.with.clone()),
-        state,
-        is_settling: state == AppState::Starting && active.is_some_and(|run| run.report.responds),
-        node: location.map(|(id, _)| id.to_string()),
-        since: location.and_then(|(_, since)| since),
-        outdated: outdated.map(|run| run.id.to_string()).collect(),
-        unversioned: unversioned.map(|run| run.id.to_string()).collect(),
-        too_old: too_old.map(|run| run.id.to_string()).collect(),
-        releases: releases.collect(),
-        faults: faults.collect(),
-        recent_failures: failures,
-        exits,
-        unreplicated: unreplicated.map(|run| run.on_node(run.report.unreplicated.clone())).collect(),
-        files: files.map(|run| run.on_node(run.files())).collect(),
-        ..AppStatus::default()
-    }
 }
