@@ -6,18 +6,18 @@ use quire_node_core::faults::{FaultCause, Severity};
 
 /// A command, connected or departed, with its node.
 #[derive(Clone, Copy)]
-pub(super) struct Run<'a> {
+pub(super) struct ReportedRun<'a> {
     pub id: u64,
     pub node: &'a NodeApps,
     pub report: &'a RunReport,
 }
 
 /// Those commands that haven't departed.
-pub(super) fn connected<'a>(runs: &[Run<'a>]) -> Vec<Run<'a>> {
+pub(super) fn connected<'a>(runs: &[ReportedRun<'a>]) -> Vec<ReportedRun<'a>> {
     runs.iter().filter(|run| !run.has_departed()).copied().collect()
 }
 
-impl Run<'_> {
+impl ReportedRun<'_> {
     pub(super) fn on_node<T>(&self, item: T) -> OnNode<T> {
         OnNode { node: self.id.to_string(), item }
     }

@@ -1,7 +1,7 @@
 //! The statuses of an app without `--single`, which has one for each command.
 
 use super::AppStatus;
-use super::command::Run;
+use super::command::ReportedRun;
 use super::summary::status;
 use crate::AppPhase;
 use quire_node_core::faults::Severity;
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 /// The statuses of an app without `--single`. The first one also has the commands that have departed, and the
 /// workers that wait for their app.
-pub(super) fn instances(name: &str, runs: &[Run<'_>], is_expected: bool) -> Vec<AppStatus> {
+pub(super) fn instances(name: &str, runs: &[ReportedRun<'_>], is_expected: bool) -> Vec<AppStatus> {
     let (mut started, mut idle) = (Vec::new(), Vec::new());
     let (mut standby, mut ready) = (BTreeSet::new(), BTreeSet::new());
     for &run in runs {

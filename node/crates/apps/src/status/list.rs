@@ -1,6 +1,6 @@
 //! Lists the apps that have a record, a command or a claim, and finds the commands that are missing.
 
-use super::command::Run;
+use super::command::ReportedRun;
 use super::instances::instances;
 use super::single::single_status;
 use super::summary::status;
@@ -16,7 +16,7 @@ pub fn statuses(nodes: &BTreeMap<u64, NodeApps>, records: &AppRecords) -> Vec<Ap
     for (&id, node) in nodes {
         names.extend(node.claims.iter().map(|claim| &claim.app));
         for report in node.runs.iter().chain(&node.departed) {
-            let run = Run { id, node, report };
+            let run = ReportedRun { id, node, report };
             if run.is_one_off() {
                 one_offs.push(run);
             } else {
@@ -50,7 +50,7 @@ struct Service<'a> {
 }
 
 impl Service<'_> {
-    fn with_single(&self, services: &[Run<'_>]) -> Option<AppStatus> {
+    fn with_single(&self, services: &[ReportedRun<'_>]) -> Option<AppStatus> {
         let (runs, expected) = (self.runs(services, true), self.expected_nodes(true));
         let is_claimed = self.nodes.values().any(|node| self.is_claimed_by(node));
         if runs.is_empty() && expected.is_empty() && !is_claimed {
@@ -68,11 +68,11 @@ impl Service<'_> {
         Some(status)
     }
 
-    fn without_single(&self, services: &[Run<'_>]) -> Vec<AppStatus> {
+    fn without_single(&self, services: &[ReportedRun<'_>]) -> Vec<AppStatus> {
         let (runs, expected) = (self.runs(services, false), self.expected_nodes(false));
         let mut rows = instances(self.name, &runs, !expected.is_empty());
         let Some(first) = rows.first_mut() else { return rows };
-        let is_stopped = |run: &Run<'_>| run.report.ending == Some(Ending::Stopped);
+        let is_stopped = |run: &ReportedRun<'_>| run.report.ending == Some(Ending::Stopped);
         let is_optional = expected.iter().all(|id| self.record.nodes[id].is_optional);
         first.optional = is_optional && runs.iter().all(is_stopped);
         for id in expected {
@@ -87,7 +87,7 @@ impl Service<'_> {
     }
 
     /// Its commands with, or without, `--single`. One that has departed counts only while its node is in the record.
-    fn runs<'r>(&self, services: &[Run<'r>], single: bool) -> Vec<Run<'r>> {
+    fn runs<'r>(&self, services: &[ReportedRun<'r>], single: bool) -> Vec<ReportedRun<'r>> {
         let mut runs = Vec::new();
         for &run in services {
             let is_own = run.report.app == self.name && run.report.single == single;
@@ -110,12 +110,12 @@ impl Service<'_> {
 }
 
 /// Whether a node has a command that is connected, or whose failure is listed as a fault.
-fn is_accounted_for(id: u64, runs: &[Run<'_>]) -> bool {
+fn is_accounted_for(id: u64, runs: &[ReportedRun<'_>]) -> bool {
     runs.iter().any(|run| run.id == id && matches!(run.report.ending, None | Some(Ending::Failed)))
 }
 
 /// Whether a worker runs nowhere only because it waits for its app.
-fn is_waiting_worker(worker: &AppStatus, all: &[AppStatus], runs: &[Run<'_>]) -> bool {
+fn is_waiting_worker(worker: &AppStatus, all: &[AppStatus], runs: &[ReportedRun<'_>]) -> bool {
     if worker.state != AppState::Down || worker.standby.is_empty() {
         return false;
     }
@@ -128,7 +128,7 @@ fn is_waiting_worker(worker: &AppStatus, all: &[AppStatus], runs: &[Run<'_>]) ->
     admits_workers && worker.ready.contains(node)
 }
 
-fn one_off_status(run: Run<'_>) -> Option<AppStatus> {
+fn one_off_status(run: ReportedRun<'_>) -> Option<AppStatus> {
     let status = status(&run.report.app, &[run], None);
     match status.state {
         AppState::CrashLooping => Some(AppStatus { state: AppState::Failing, ..status }),

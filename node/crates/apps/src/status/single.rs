@@ -1,6 +1,6 @@
 //! The status of an app with `--single`: where it runs, and which standbys could take over.
 
-use super::command::{Run, connected};
+use super::command::{ReportedRun, connected};
 use super::summary::{Location, status};
 use super::{AppFault, AppState, AppStatus};
 use crate::{ClaimReport, NodeApps, RunReport, differences};
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// `target` is the node that a move takes the app to.
 pub(super) fn single_status(
     name: &str,
-    runs: &[Run<'_>],
+    runs: &[ReportedRun<'_>],
     nodes: &BTreeMap<u64, NodeApps>,
     target: Option<u64>,
 ) -> AppStatus {
@@ -54,7 +54,7 @@ pub(super) fn single_status(
 /// Where the app runs, if its command or node sends no report. `claims` has each one with the node that knows it.
 fn locate_by_claim(
     claims: &[(u64, &ClaimReport)],
-    connected: &[Run<'_>],
+    connected: &[ReportedRun<'_>],
     nodes: &BTreeMap<u64, NodeApps>,
 ) -> Option<Location> {
     for &(node, claim) in claims {
@@ -75,7 +75,11 @@ fn locate_by_claim(
 }
 
 /// Why a standby's command isn't that of the same app.
-fn mismatch(standby: &Run<'_>, active: Option<&RunReport>, connected: &[Run<'_>]) -> Option<String> {
+fn mismatch(
+    standby: &ReportedRun<'_>,
+    active: Option<&RunReport>,
+    connected: &[ReportedRun<'_>],
+) -> Option<String> {
     if connected.iter().any(|other| are_rivals(standby, other)) {
         return Some(
             "two different commands have this name, so only one runs; name one with --single=NAME".into(),
@@ -94,8 +98,8 @@ fn mismatch(standby: &Run<'_>, active: Option<&RunReport>, connected: &[Run<'_>]
 }
 
 /// Whether two programs on one node have got the same name by default.
-fn are_rivals(one: &Run<'_>, other: &Run<'_>) -> bool {
-    let has_default_name = |run: &Run<'_>| run.report.version.is_some() && !run.report.is_named;
+fn are_rivals(one: &ReportedRun<'_>, other: &ReportedRun<'_>) -> bool {
+    let has_default_name = |run: &ReportedRun<'_>| run.report.version.is_some() && !run.report.is_named;
     one.id == other.id
         && one.report.command != other.report.command
         && has_default_name(one)
@@ -107,7 +111,7 @@ fn has_dir(run: &RunReport) -> bool {
 }
 
 /// Lists a node as a standby, and says whether it could take over from a command with this `data`.
-fn add_standby(status: &mut AppStatus, id: u64, connected: &[Run<'_>], data: &BTreeSet<String>) {
+fn add_standby(status: &mut AppStatus, id: u64, connected: &[ReportedRun<'_>], data: &BTreeSet<String>) {
     status.standby.push(id.to_string());
     let own = Vec::from_iter(connected.iter().filter(|run| run.id == id).map(|run| run.report));
     if own.first().is_some_and(|run| run.has_failed_to_start) {

@@ -1,6 +1,6 @@
 //! Sums up the commands of one app: its state, and what they report.
 
-use super::command::{Run, connected};
+use super::command::{ReportedRun, connected};
 use super::{AppState, AppStatus};
 use crate::{
     AppPhase, CRASH_LOOP_FAILURES, ExitCause, ExitRecord, FAILURE_WINDOW, MAX_EXITS, Unreplicated, elapsed,
@@ -20,7 +20,7 @@ pub(super) struct Location {
 }
 
 /// The status of one app. `holder` counts if none of `runs` is running it.
-pub(super) fn status(name: &str, runs: &[Run<'_>], holder: Option<Location>) -> AppStatus {
+pub(super) fn status(name: &str, runs: &[ReportedRun<'_>], holder: Option<Location>) -> AppStatus {
     let connected = connected(runs);
     let active = find_active(&connected);
     let location = active.map(|run| Location { node: run.id, since: run.report.since }).or(holder);
@@ -60,7 +60,7 @@ pub(super) fn status(name: &str, runs: &[Run<'_>], holder: Option<Location>) -> 
 }
 
 /// Adds what matters only while a command is connected.
-fn add_connected(status: &mut AppStatus, run: &Run<'_>) {
+fn add_connected(status: &mut AppStatus, run: &ReportedRun<'_>) {
     if run.node.version.is_some() && run.node.version != run.report.version {
         status.outdated.push(run.id.to_string());
     }
@@ -79,13 +79,13 @@ fn add_connected(status: &mut AppStatus, run: &Run<'_>) {
 }
 
 /// The command that runs the app, and has started it last.
-fn find_active<'a, 'r>(connected: &'a [Run<'r>]) -> Option<&'a Run<'r>> {
-    let has_lost_claim = |run: &Run<'_>| run.report.single && run.report.is_silent;
+fn find_active<'a, 'r>(connected: &'a [ReportedRun<'r>]) -> Option<&'a ReportedRun<'r>> {
+    let has_lost_claim = |run: &ReportedRun<'_>| run.report.single && run.report.is_silent;
     let running = connected.iter().filter(|run| run.is_running() && !has_lost_claim(run));
     running.max_by_key(|run| run.report.since)
 }
 
-fn state_of_active(active: &Run<'_>, runs: &[Run<'_>]) -> AppState {
+fn state_of_active(active: &ReportedRun<'_>, runs: &[ReportedRun<'_>]) -> AppState {
     if failure_streak(runs).len() >= CRASH_LOOP_FAILURES && !has_recovered(active, runs) {
         return AppState::CrashLooping;
     }
@@ -99,7 +99,7 @@ fn state_of_active(active: &Run<'_>, runs: &[Run<'_>]) -> AppState {
 }
 
 /// The recent failures since the app last ran until Quire stopped it.
-fn failure_streak<'a>(runs: &[Run<'a>]) -> Vec<&'a ExitRecord> {
+fn failure_streak<'a>(runs: &[ReportedRun<'a>]) -> Vec<&'a ExitRecord> {
     let mut exits = Vec::new();
     for run in runs {
         exits.extend(run.report.exits.iter().map(|exit| (elapsed(exit.time, run.node.time), exit)));
@@ -110,7 +110,7 @@ fn failure_streak<'a>(runs: &[Run<'a>]) -> Vec<&'a ExitRecord> {
 }
 
 /// Whether the failures of `runs` no longer say anything about the `active` one.
-fn has_recovered(active: &Run<'_>, runs: &[Run<'_>]) -> bool {
+fn has_recovered(active: &ReportedRun<'_>, runs: &[ReportedRun<'_>]) -> bool {
     if active.recent_failures() == 0 {
         return true;
     }
