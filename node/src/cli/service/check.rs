@@ -129,7 +129,7 @@ fn check_node(plan: &ServicePlan, mistakes: &mut Mistakes) -> anyhow::Result<()>
     }
     if ["QUIRE_ARCHIVE", "QUIRE_RESTORE_FROM"].into_iter().filter_map(setting).any(is_encrypted) {
         // It may be in a line that somebody has added to the node's settings.
-        let keys = syntax::value(&new_settings(plan)?, KEY_VARIABLE).unwrap_or_default();
+        let keys = syntax::value(new_settings(plan)?, KEY_VARIABLE).unwrap_or_default();
         mistakes.check(ArchiveKeys::parse(&keys).context("--env-file"));
     }
     Ok(())
@@ -177,11 +177,11 @@ fn search_path(plan: &ServicePlan, app: &str) -> anyhow::Result<Option<String>> 
             },
             content => content.context(file)?,
         };
-        if let Some(path) = syntax::value(&String::from_utf8_lossy(&content), "PATH") {
+        if let Some(path) = syntax::value(&content, "PATH") {
             return Ok(Some(path));
         }
     }
-    Ok(syntax::value(&systemctl(&["show-environment"])?, "PATH"))
+    Ok(syntax::value(systemctl(&["show-environment"])?, "PATH"))
 }
 
 /// `quire service check`. Its caller reports a missing user or directory.

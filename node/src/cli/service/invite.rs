@@ -75,10 +75,10 @@ fn portable_lines(path: &Path) -> anyhow::Result<String> {
     ensure!(path.metadata()?.is_file(), "it is not a regular file");
     let (text, mut portable) = (text::read(path)?, String::new());
     // Unlike the other secrets, this one can't be revoked if an invitation leaks.
-    let has_key = syntax::parse_variables(&text)?.iter().any(|variable| variable.name == KEY_VARIABLE);
+    let has_key = syntax::literal_variables(&text)?.iter().any(|variable| variable.name == KEY_VARIABLE);
     ensure!(!has_key, "no invitation carries its {KEY_VARIABLE}");
     for line in text.split_inclusive('\n') {
-        if !syntax::parse_variables(line)?.iter().any(|variable| is_local_variable(&variable.name)) {
+        if !syntax::literal_variables(line)?.iter().any(|variable| is_local_variable(&variable.name)) {
             portable += line;
         }
     }

@@ -39,6 +39,7 @@ use plan::{JOIN_FILE, SETTINGS_FILE, ServicePlan};
 use quire_node_engine::node::access::AccessError;
 use quire_node_engine::node::identity::Identity;
 use quire_node_run::preflight::Mistakes;
+use quire_node_run::system::env_file::syntax::entries;
 use quire_node_server::health::{CLOSE_API, OPEN_API_RISK};
 use quire_node_util::user_files;
 use sidecars::SidecarPlan;
@@ -113,7 +114,7 @@ fn print(plan: &ServicePlan) -> anyhow::Result<()> {
     for file in &plan.files {
         print_line!("### {}, unless it exists\n(hidden)\n", file.path.display());
     }
-    let archive = syntax::value(&syntax::with_block("", &plan.settings, ""), "QUIRE_ARCHIVE");
+    let archive = syntax::value(syntax::with_block("", &plan.settings, ""), "QUIRE_ARCHIVE");
     for (name, text) in [
         (ARCHIVE_DROP_IN, archive.as_deref().and_then(|it| plan.archive_drop_in(it))),
         (START_DROP_IN, Some(plan.start_drop_in())),
@@ -261,9 +262,8 @@ fn check_settings(plan: &ServicePlan, exported: &[String]) -> anyhow::Result<Vec
             "{name} is set, but the shell's variables don't reach the node: give it as a flag or in --env-file, or unset it"
         );
     }
-    let names =
-        old.lines().filter(|line| !line.starts_with('#')).filter_map(|line| Some(line.split_once('=')?.0));
-    let lost = Vec::from_iter(names.filter(|name| value(name).is_none()).map(String::from));
+    let names = entries(old.as_bytes()).filter_map(|entry| entry.name().map(String::from));
+    let lost = Vec::from_iter(names.filter(|name| value(name).is_none()));
     if let Some(name) = lost.iter().find(|name| ESSENTIAL_SETTINGS.contains(&name.as_str())) {
         bail!(
             "the node's flags replace its earlier ones, so it would lose {name}. Give all of them again, or delete that \
@@ -306,7 +306,7 @@ fn check_cluster(plan: &ServicePlan) -> anyhow::Result<()> {
 /// Once a node is in its cluster, no later start may begin another one, or take an archive over.
 fn finish_founding(own_address: impl FnOnce() -> anyhow::Result<String>) -> anyhow::Result<()> {
     let settings = read(Path::new(SETTINGS_FILE))?.unwrap_or_default();
-    if !settings.lines().any(|line| line.starts_with("QUIRE_JOIN")) {
+    if ["QUIRE_JOIN", "QUIRE_JOIN_FILE"].iter().all(|name| syntax::value(&settings, name).is_none()) {
         store_join(&own_address()?)?;
     }
     write_settings(settings.lines().filter(|line| !line.starts_with("QUIRE_ARCHIVE_TAKEOVER="))).map(drop)

@@ -112,7 +112,7 @@ impl ServicePlan {
                 Some(file) if !may_exist(path) => String::from_utf8(file.content.clone())?,
                 _ => text::read(path).with_context(flag)?,
             };
-            settings = syntax::parse_variables(&text).with_context(flag)?;
+            settings = syntax::literal_variables(&text).with_context(flag)?;
             let installed = std::fs::read_to_string(SETTINGS_FILE).unwrap_or_default();
             for warning in shell_syntax::check(&text, &installed).with_context(flag)? {
                 eprintln!("quire: warning: {}: {warning}", flag());

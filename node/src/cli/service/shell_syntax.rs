@@ -3,7 +3,7 @@
 //! A line that means another value to a shell is ambiguous, and is refused unless the node has its literal value already. A
 //! line that isn't written for a shell at all can only be meant literally, so it gets a warning.
 
-use super::syntax::{self, parse_variables};
+use super::syntax::{self, literal_variables};
 use anyhow::ensure;
 
 /// The first thing that a shell does with a value, other than to take it literally.
@@ -12,12 +12,12 @@ enum ShellReading {
     Malformed(&'static str),
 }
 
-/// Checks a file that [`parse_variables`] accepts, and returns the warnings. `installed` is the node's environment file.
+/// Checks a file that [`literal_variables`] accepts, and returns the warnings. `installed` is the node's environment file.
 /// Messages don't quote the values.
 pub(super) fn check(text: &str, installed: &str) -> anyhow::Result<Vec<String>> {
     let mut warnings = Vec::new();
     for (number, line) in (1_u32..).zip(text.split('\n')) {
-        let Some((variable, (_, raw))) = parse_variables(line)?.pop().zip(line.split_once('=')) else {
+        let Some((variable, (_, raw))) = literal_variables(line)?.pop().zip(line.split_once('=')) else {
             continue;
         };
         let (is_accepted, cause) = match shell_reading(raw.trim_end()) {

@@ -1,6 +1,7 @@
 //! The syntax of systemd's units (`systemd.syntax(7)`) and environment files (`systemd.exec(5)`).
 
-use anyhow::ensure;
+use anyhow::bail;
+use quire_node_run::system::env_file::syntax::{EntryKind, entries, variables};
 use quire_node_util::text;
 use std::fmt::Write as _;
 
@@ -57,28 +58,27 @@ pub(super) fn env_file(node_flags: &str) -> Option<String> {
     shlex::Shlex::new(node_flags.strip_prefix(" --env-file ")?).next()
 }
 
-/// A variable's value in an environment file.
-pub(super) fn value(file: &str, name: &str) -> Option<String> {
-    let raw = file.lines().rev().find_map(|line| line.strip_prefix(name)?.strip_prefix('='))?;
-    let mut chars = text::unquote(raw).chars();
-    Some(
-        std::iter::from_fn(|| chars.next().and_then(|c| if c == '\\' { chars.next() } else { Some(c) }))
-            .collect(),
-    )
+/// The value that systemd gives a variable of an environment file.
+pub(super) fn value(file: impl AsRef<[u8]>, name: &str) -> Option<String> {
+    variables(file.as_ref()).ok()?.remove(name)
 }
 
-/// Parses lines of `NAME=VALUE`. A value is literal, apart from quotes around it. Errors don't quote the text.
-pub(super) fn parse_variables(text: &str) -> anyhow::Result<Vec<Variable>> {
-    let lines = (1..).zip(text.lines().map(str::trim));
-    let parse = |(number, line): (u32, &str)| {
-        let (name, value) = line.strip_prefix("export ").unwrap_or(line).split_once('=').unwrap_or_default();
-        let is_name = name.starts_with(|c: char| !c.is_ascii_digit())
-            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-        let value = text::unquote(value);
-        ensure!(is_name && !value.starts_with(['"', '\'']), "line {number} is not NAME=VALUE");
-        Ok(Variable { name: name.into(), value: value.into() })
-    };
-    lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')).map(parse).collect()
+/// The variables of `--env-file`. A shell may load that file too, so a line may begin with `export`. A value is literal, apart
+/// from quotes around it. Errors don't quote the text.
+pub(super) fn literal_variables(text: &str) -> anyhow::Result<Vec<Variable>> {
+    let mut found = Vec::new();
+    for (number, line) in (1_u32..).zip(text.lines().map(str::trim)) {
+        let line = line.strip_prefix("export ").unwrap_or(line);
+        let value = text::unquote(line.split_once('=').unwrap_or_default().1);
+        match entries(line.as_bytes()).next().map(|entry| entry.kind) {
+            None | Some(EntryKind::Comment) => {}
+            Some(EntryKind::Assignment { name, .. }) if !value.starts_with(['"', '\'']) => {
+                found.push(Variable { name, value: value.into() });
+            }
+            Some(_) => bail!("line {number} is not NAME=VALUE"),
+        }
+    }
+    Ok(found)
 }
 
 /// Replaces the marked block of an environment file. It comes last, so that its values take precedence.

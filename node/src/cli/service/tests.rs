@@ -2,7 +2,7 @@
 
 use super::attachment::ServiceAttachment;
 use super::plan::ServicePlan;
-use super::syntax::{Variable, exec_word, next_flags, parse_variables, with_block};
+use super::syntax::{Variable, exec_word, literal_variables, next_flags, with_block};
 use crate::args::{Cli, CliCommand, ServiceAction};
 use quire_node_engine::config::invitation::Invitation;
 
@@ -86,7 +86,7 @@ fn what_cannot_become_a_service_is_refused() {
 fn only_an_archive_in_a_directory_is_made_writable() {
     let drop_in = |url: &str| {
         let plan = plan(&format!("--app a --archive {url}"), &["a"]).unwrap();
-        plan.archive_drop_in(&super::syntax::value(&with_block("", &plan.settings, ""), "QUIRE_ARCHIVE")?)
+        plan.archive_drop_in(&super::syntax::value(with_block("", &plan.settings, ""), "QUIRE_ARCHIVE")?)
     };
     assert!(drop_in("/mnt/archive").unwrap().ends_with("ReadWritePaths=\"-/mnt/archive\"\n"));
     assert!(drop_in("/.a-b/c.d/").unwrap().contains(r"After=\x2ea\x2db-c.d.mount \x2ea\x2db.mount"));
@@ -102,11 +102,11 @@ fn words_are_quoted_for_systemd() {
 
 #[test]
 fn an_environment_file_is_literal_and_never_quoted_in_errors() {
-    let variables = parse_variables("# a comment\r\n\nexport A='x y'\nB=a=\"$b\\\nC=\n").unwrap();
+    let variables = literal_variables("# a comment\r\n\nexport A='x y'\nB=a=\"$b\\\nC=\n").unwrap();
     assert_eq!(variables, [variable("A", "x y"), variable("B", "a=\"$b\\"), variable("C", "")]);
     assert!(with_block("", &variables, "").contains("\nB=\"a=\\\"\\$b\\\\\"\n"));
     for line in ["hunter2", "=hunter2", "A B=hunter2", "A=\"hunter2"] {
-        let error = parse_variables(&format!("A=1\n{line}")).unwrap_err();
+        let error = literal_variables(&format!("A=1\n{line}")).unwrap_err();
         assert_eq!(error.to_string(), "line 2 is not NAME=VALUE");
     }
 }
@@ -124,7 +124,7 @@ fn values_that_a_shell_reads_differently_are_reported() {
     for value in ["a # b", "$B", "\"${B}\"", "$(a b)", "`a b`", r"a\ b", r#""a\\""#, "~/a", "a'b'", "'a''b'"]
     {
         assert!(check(value, "A=other").unwrap_err().to_string().starts_with("line 2 "), "{value}");
-        let installed = with_block("", &parse_variables(&format!("A={value}")).unwrap(), "");
+        let installed = with_block("", &literal_variables(&format!("A={value}")).unwrap(), "");
         assert_eq!(check(value, &installed).unwrap().len(), 1, "{value}");
     }
 }

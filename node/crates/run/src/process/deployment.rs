@@ -286,9 +286,10 @@ impl Deployment {
             return self.refresh(if origin == StartOrigin::Return { StartOrigin::Other } else { origin });
         }
         let can_start = entered.is_ok() || std::env::current_dir().is_ok_and(|it| self.enter(&it).is_ok());
-        let result = entered.and(read.map(drop).map_err(|why| {
-            Remediable { problem: why.to_string(), remedy: "Restart this service".into() }.into()
-        }));
+        let result = entered.and(
+            read.map(drop)
+                .map_err(|why| Remediable { problem: why.to_string(), remedy: why.remedy().into() }.into()),
+        );
         let cause = if can_start { FaultCause::StartOutdated } else { FaultCause::StartImpossible };
         self.set_fault(cause, result.as_ref().err());
         self.publish();

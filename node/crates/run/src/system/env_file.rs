@@ -1,7 +1,8 @@
 //! A service's environment files. systemd reads them only when it starts `quire run`, which may be weeks before the app
 //! starts. So what has changed in them since then is applied to each start.
 
-use anyhow::bail;
+pub mod syntax;
+
 use quire_node_apps::release::AppVariables;
 use quire_node_util::files::is_absent;
 use std::collections::BTreeMap;
@@ -20,6 +21,26 @@ pub(crate) struct EnvFiles {
     pub variables: AppVariables,
     /// The files that only systemd may read, with their inode and modification time.
     unreadable: BTreeMap<PathBuf, Option<(u64, i64, i64)>>,
+    /// The files of which systemd takes nothing.
+    invalid: BTreeMap<PathBuf, syntax::InvalidText>,
+}
+
+/// Why a file's changes can't be applied.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UnusableFile {
+    #[error("{} has changed, but the app's user couldn't read it", .0.display())]
+    Unreadable(PathBuf),
+    #[error("{}: {}", .0.display(), .1)]
+    Invalid(PathBuf, syntax::InvalidText),
+}
+
+impl UnusableFile {
+    pub(crate) fn remedy(&self) -> &'static str {
+        match self {
+            UnusableFile::Unreadable(_) => "Restart this service",
+            UnusableFile::Invalid(..) => "Save it as UTF-8",
+        }
+    }
 }
 
 pub(crate) fn paths() -> Vec<PathBuf> {
@@ -31,7 +52,10 @@ impl EnvFiles {
         let mut files = EnvFiles::default();
         for path in paths() {
             match std::fs::read(&path) {
-                Ok(text) => files.variables.extend(parse(&String::from_utf8_lossy(&text))),
+                Ok(text) => match syntax::variables(&text) {
+                    Ok(variables) => files.variables.extend(variables),
+                    Err(why) => _ = files.invalid.insert(path, why),
+                },
                 Err(error) if is_absent(&error) => {}
                 Err(_) => {
                     let version = path.metadata().ok().map(|it| (it.ino(), it.mtime(), it.mtime_nsec()));
@@ -42,12 +66,15 @@ impl EnvFiles {
         files
     }
 
-    /// The variables as they are now. Fails if a file has changed that can't be read.
-    pub(crate) fn read_again(&self) -> anyhow::Result<AppVariables> {
+    /// The variables as they are now. Fails if a file has changed that can't be read, or has become invalid.
+    pub(crate) fn read_again(&self) -> Result<AppVariables, UnusableFile> {
         let now = EnvFiles::read();
         let mut unreadable = self.unreadable.keys().chain(now.unreadable.keys());
         if let Some(path) = unreadable.find(|it| self.unreadable.get(*it) != now.unreadable.get(*it)) {
-            bail!("{} has changed, but the app's user couldn't read it", path.display());
+            return Err(UnusableFile::Unreadable(path.clone()));
+        }
+        if let Some((path, why)) = now.invalid.iter().find(|(path, _)| !self.invalid.contains_key(*path)) {
+            return Err(UnusableFile::Invalid(path.clone(), *why));
         }
         Ok(now.variables)
     }
@@ -62,64 +89,5 @@ impl EnvFiles {
         let names = self.variables.keys().chain(variables.keys());
         let changed = names.filter(|name| self.variables.get(*name) != variables.get(*name));
         changed.map(|name| (name.clone(), variables.get(name).cloned())).collect()
-    }
-}
-
-/// Follows `EnvironmentFile=` in `systemd.exec(5)`, and so skips what isn't an assignment.
-fn parse(mut text: &str) -> BTreeMap<String, String> {
-    let mut variables = BTreeMap::new();
-    while !text.is_empty() {
-        let (line, rest) = text.split_once(['\n', '\r']).unwrap_or((text, ""));
-        let Some((name, _)) = line.split_once('=').filter(|_| !line.trim_start().starts_with(['#', ';']))
-        else {
-            text = rest;
-            continue;
-        };
-        let mut chars = text[name.len() + 1..].chars();
-        let (name, value) = (name.trim(), parse_value(&mut chars));
-        text = chars.as_str();
-        let is_name = name.starts_with(|c: char| !c.is_ascii_digit())
-            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-        variables.extend((is_name && !value.contains('\0')).then(|| (name.to_owned(), value)));
-    }
-    variables
-}
-
-fn parse_value(chars: &mut std::str::Chars<'_>) -> String {
-    // Quotes count only before the first unquoted character. `end` excludes trailing blanks.
-    let (mut value, mut end, mut quote, mut is_unquoted) = (String::new(), 0, None, false);
-    while let Some(c) = chars.next() {
-        match (quote, c) {
-            (None, '\n' | '\r') => break,
-            (None, ' ' | '\t') => {
-                value.extend(is_unquoted.then_some(c));
-                continue;
-            }
-            (None, '"' | '\'') if !is_unquoted => quote = Some(c),
-            _ if quote == Some(c) => {
-                quote = None;
-                continue;
-            }
-            (None | Some('"'), '\\') => {
-                let next = chars.next().filter(|next| *next != '\n');
-                let is_literal = quote.is_some() && next.is_some_and(|next| !"\"\\`$".contains(next));
-                value.extend(is_literal.then_some(c).into_iter().chain(next));
-            }
-            _ => value.push(c),
-        }
-        (end, is_unquoted) = (value.len(), quote.is_none());
-    }
-    value.truncate(end);
-    value
-}
-
-#[cfg(test)]
-mod tests {
-    /// `packaging/deb/service` compares such a file with what systemd makes of it.
-    #[test]
-    fn a_file_is_read_as_by_systemd() {
-        let text = "# A='\n;B=1\nexport C=1\nnothing\n D = a  \"b\" # $c \r\nE='a\n\\b' \"\\$\\c \"\nF=a\\\nb\\ \nG=1\nG=";
-        let expected = [("D", "a  \"b\" # $c"), ("E", "a\n\\b$\\c "), ("F", "ab "), ("G", "")];
-        assert_eq!(super::parse(text), expected.map(|(name, value)| (name.into(), value.into())).into());
     }
 }
