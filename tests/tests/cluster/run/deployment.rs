@@ -1,9 +1,7 @@
 //! Each start of an app uses the working directory, the environment and the mounts as they are then.
 
 use super::Machine;
-use super::namespaces::in_container;
-use quire_tests::{KillOnDrop, wait};
-use std::fs::File;
+use super::namespaces::{assert_prints, in_container};
 
 /// `start FLAGS` runs an app that executes `./start`, and `crash` returns once it has started again.
 const PRELUDE: &str = r#"
@@ -21,14 +19,8 @@ const PRELUDE: &str = r#"
 /// Runs a script in a container, and compares its output.
 fn check(script: &str, expected: &str) {
     let machine = Machine::new();
-    let Some(mut command) = in_container(&machine, &[PRELUDE, script].concat()) else { return };
-    let paths = [machine.log().with_extension("out"), machine.log()];
-    command.stdout(File::create(&paths[0]).unwrap()).stderr(File::create(&paths[1]).unwrap());
-    let mut running = KillOnDrop(command.spawn().unwrap());
-    let ended = wait("the script", || running.0.try_wait().unwrap().is_some());
-    let [output, errors] = paths.map(|path| std::fs::read_to_string(path).unwrap());
-    assert_eq!(output, expected, "{errors}");
-    assert!(ended.is_ok() && running.0.wait().unwrap().success(), "{errors}");
+    let Some(command) = in_container(&machine, &[PRELUDE, script].concat()) else { return };
+    assert_prints(&machine, command, expected);
 }
 
 /// Regression: the app started in the release that its command had started in.
@@ -57,6 +49,18 @@ fn only_the_node_gets_the_archives_key() {
         start --db app.db --archive age+./archive --on-active 'echo "hook: $QUIRE_ARCHIVE_KEY"'
         await grep -qs '"key"' archive/quire.json"#;
     check(script, "hook: \napp: \n");
+}
+
+/// Regression: a scheduled `quire verify --archive` never got the key.
+#[test]
+fn a_job_gets_the_archives_key_from_its_own_variables() {
+    let script = r#"
+        export "$("$quire" archive-key)"; echo "QUIRE_ARCHIVE_KEY=$QUIRE_ARCHIVE_KEY" >env
+        show='echo "${QUIRE_ARCHIVE_KEY%%-*}."'; echo "$show" >start
+        export QUIRE_ENV_FILES=$top/env; start --db app.db
+        "$quire" run --with shop -- sh -c "$show"
+        unset QUIRE_ENV_FILES; "$quire" run --with shop -- sh -c "$show""#;
+    check(script, ".\nAGE.\n.\n");
 }
 
 /// Regression: a job created a private database there, and a restarted command was refused as a second app.

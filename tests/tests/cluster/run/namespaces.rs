@@ -6,6 +6,7 @@ use nix::unistd::Pid;
 use quire_tests::hosts::{Program, skip, stock};
 use quire_tests::toolchains::require_with_args;
 use quire_tests::{KillOnDrop, programs, wait};
+use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -18,6 +19,17 @@ pub(super) fn in_container(machine: &Machine, script: &str) -> Option<Command> {
     }
     let arguments = [&flags[..], &["sh", "-ec", script, programs().quire.to_str().unwrap()]].concat();
     Some(machine.command(Path::new("unshare"), &machine.app_dir("app"), &arguments))
+}
+
+/// Runs a script of [`in_container`] to its end, and compares its output.
+pub(super) fn assert_prints(machine: &Machine, mut command: Command, expected: &str) {
+    let paths = [machine.log().with_extension("out"), machine.log()];
+    command.stdout(File::create(&paths[0]).unwrap()).stderr(File::create(&paths[1]).unwrap());
+    let mut running = KillOnDrop(command.spawn().unwrap());
+    let ended = wait("the script", || running.0.try_wait().unwrap().is_some());
+    let [output, errors] = paths.map(|path| std::fs::read_to_string(path).unwrap());
+    assert_eq!(output, expected, "{errors}");
+    assert!(ended.is_ok() && running.0.wait().unwrap().success(), "{errors}");
 }
 
 /// Regression: commands without a handler ignored SIGTERM, and orphans stayed zombies.

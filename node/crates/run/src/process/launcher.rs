@@ -185,8 +185,12 @@ impl<'a> Launcher<'a> {
         command
             .env_remove("QUIRE_JOIN")
             .env_remove("QUIRE_NOTIFY")
-            .env_remove(quire_node_archive::key::KEY_VARIABLE)
             .env(PARENT_PID_VARIABLE, std::process::id().to_string());
+        // A job starts no node, so in a unit with its own variables the key is meant for it. Elsewhere it may be inherited.
+        let is_job = self.args.with.is_some() && !self.args.restart;
+        if !is_job || env_file::paths().is_empty() {
+            command.env_remove(quire_node_archive::key::KEY_VARIABLE);
+        }
         // The claim of an outer `quire run` isn't this app's.
         command.env_remove(CLAIM_VARIABLE).envs(claim.map(|claim| (CLAIM_VARIABLE, claim.to_string())));
         if self.write_mode != WriteMode::Supervisor {
