@@ -7,6 +7,8 @@
 //!
 //! The checksum of gzip detects a damaged paste. An app without files, workers or jobs gets no attachment.
 
+use super::key_filter::{KeyFilter, OMITTED_LINE};
+use super::readers::FileAccess;
 use super::{NODE_USER, write_file};
 use crate::args::SidecarSpec;
 use anyhow::{Context as _, ensure};
@@ -15,11 +17,10 @@ use base64::engine::general_purpose::STANDARD;
 use flate2::Compression;
 use flate2::read::{GzDecoder, GzEncoder};
 use nix::unistd::{Group, User};
-use quire_node_util::files::{exists, stat};
+use quire_node_util::files::exists;
 use serde::{Deserialize, Serialize};
 use std::io::Read as _;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 const HEADER: &str = "\nattachment-";
 const VERSION: u32 = 1;
@@ -91,16 +92,8 @@ fn decode(text: &str) -> Option<ServiceAttachment> {
 }
 
 impl AttachedFile {
-    /// Reads a file, if it exists. Its owner and group go by name, as ids differ between machines.
-    pub(super) fn read(path: &Path) -> anyhow::Result<Option<AttachedFile>> {
-        let Some(found) = stat(path)? else { return Ok(None) };
-        Ok(Some(AttachedFile {
-            path: path.into(),
-            owner: User::from_uid(found.uid().into())?.map_or("root".into(), |user| user.name),
-            group: Group::from_gid(found.gid().into())?.map_or("root".into(), |group| group.name),
-            mode: found.mode() & 0o666,
-            content: std::fs::read(path).with_context(|| path.display().to_string())?,
-        }))
+    pub(super) fn new(path: PathBuf, access: FileAccess, content: Vec<u8>) -> AttachedFile {
+        AttachedFile { path, owner: access.owner, group: access.group, mode: access.mode, content }
     }
 
     /// Fails if [`AttachedFile::install`] would lack an account. The installation creates the node's.
@@ -118,14 +111,22 @@ impl AttachedFile {
 
     /// Creates the file. One that exists stays, as it may have this machine's own values.
     pub(super) fn install(&self) -> anyhow::Result<()> {
-        if let Some(own) = AttachedFile::read(&self.path)? {
-            if own.content != self.content {
+        let shown = self.path.display();
+        if exists(&self.path)? {
+            let own = std::fs::read(&self.path).with_context(|| shown.to_string())?;
+            let mut filter = KeyFilter::default();
+            filter.learn(&own);
+            if own != self.content && filter.file(&own) != self.content {
                 eprintln!(
-                    "quire: warning: {} differs from the invitation's, and stays. To replace it, delete it and paste again",
-                    self.path.display()
+                    "quire: warning: {shown} differs from the invitation's, and stays. To replace it, delete it and paste again"
                 );
             }
             return Ok(());
+        }
+        if String::from_utf8_lossy(&self.content).contains(OMITTED_LINE) {
+            eprintln!(
+                "quire: warning: {shown} lacks a line with the archive's key; copy it from another machine"
+            );
         }
         let owner =
             User::from_name(&self.owner)?.with_context(|| format!("the user {} is missing", self.owner))?;

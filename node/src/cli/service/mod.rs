@@ -18,8 +18,10 @@
 mod attachment;
 mod check;
 mod invite;
+mod key_filter;
 mod mounts;
 mod plan;
+mod readers;
 mod shell_syntax;
 mod sidecars;
 mod syntax;
@@ -375,6 +377,11 @@ impl AppUnit {
     /// Whether this is the unit of an app, or of one of its workers.
     fn belongs_to(&self, app: &str) -> bool {
         self.name == unit_name(app) || self.primary() == Some(app)
+    }
+
+    /// The user that it runs as.
+    fn user(&self) -> Option<&str> {
+        self.text.lines().find_map(|line| line.strip_prefix("User="))
     }
 
     /// The app that this is a worker of.
