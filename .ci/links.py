@@ -41,6 +41,23 @@ docs/alerts.md#quirereplicationlag
 docs/alerts.md#quireslowcommits
 docs/alerts.md#quireslowfsync
 docs/alerts.md#quirewritersblocked
+docs/alerts.md#quireappdegraded
+docs/alerts.md#quireappdown
+docs/alerts.md#quireappinstancemissing
+docs/alerts.md#quireappnostandby
+docs/alerts.md#quirecertificateexpiring
+docs/alerts.md#quiredegraded
+docs/alerts.md#quirediskfilling
+docs/alerts.md#quirewitnessnotready
+docs/guides/django.md#keep-a-queue-in-redis
+docs/guides/pair.md
+docs/guides/pair.md#a-replaced-machine-returns
+docs/guides/pair.md#stores
+docs/guides/pair.md#the-survivors-disk-is-lost
+docs/guides/recovery.md#4-load-what-is-newer
+docs/guides/upgrade.md#from-030
+docs/reference/extension.md
+docs/reference/python.md
 """
 
 

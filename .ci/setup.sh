@@ -20,7 +20,7 @@ browser='test(/^console::/)'
 sqlite_suites='test(/^(conformance|testfixture|versions)::/)'
 plain_tests="not ($languages | $reference_age | $browser | $sqlite_suites)"
 # Each released commit takes minutes to build.
-newest_release=7c38fc1
+newest_release=6f477f4
 upgrades='test(/from_[0-9a-f]{7}::/)'
 older_releases="($upgrades - test(from_$newest_release::))"
 slow_tests="($(sed -nE 's/^[^#].*/test(=&)/p' tests/slow.txt | paste --serial --delimiters '|'))"

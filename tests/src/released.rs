@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The released commits, oldest first.
-const COMMITS: [&str; 7] = [
+const COMMITS: [&str; 8] = [
     "427364ea24b0bc75f35799104527814edddb4779",
     "67ea524c6c53325ac0007b1b812f998dee1c8db5",
     "ed28026b051df948d29977a6ae829f2d6028c389",
@@ -23,6 +23,7 @@ const COMMITS: [&str; 7] = [
     "5fdd0aa717d06bcf7dce8acbd401562ae5eee003",
     "69c83933e304fecf49acdf16d2a9f537ce3b1f2f",
     "7c38fc1ace7832686a27084dd4d5b1542d9b35b3",
+    "6f477f41bab495f0818eeb88a465e8a26321ed23",
 ];
 
 /// Runs functions that take [`Programs`] as tests, in a module `from_COMMIT` for each released commit. `.ci/setup.sh`
@@ -43,6 +44,7 @@ macro_rules! for_each_release {
         $crate::for_each_release!(from_5fdd0aa = "5fdd0aa": $($test),+);
         $crate::for_each_release!(from_69c8393 = "69c8393": $($test),+);
         $crate::for_each_release!(from_7c38fc1 = "7c38fc1": $($test),+);
+        $crate::for_each_release!(from_6f477f4 = "6f477f4": $($test),+);
     };
     ($module:ident = $commit:literal: $($test:ident),+) => {
         mod $module {

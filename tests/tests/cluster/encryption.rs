@@ -248,7 +248,8 @@ fn encryption_is_turned_on_and_rotated_once_all_members_have_the_key() {
     set_plain().unwrap();
 }
 
-for_each_release!(but the first: a_released_node_is_no_member_of_a_cluster_with_an_encrypted_archive);
+for_each_release!(from_67ea524 = "67ea524": a_released_node_is_no_member_of_a_cluster_with_an_encrypted_archive);
+for_each_release!(from_7c38fc1 = "7c38fc1": a_released_node_is_no_member_of_a_cluster_with_an_encrypted_archive);
 
 fn a_released_node_is_no_member_of_a_cluster_with_an_encrypted_archive(released: &Programs) {
     let (site, key) = (Site::new(), new_key());

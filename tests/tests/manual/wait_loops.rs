@@ -17,9 +17,9 @@ enum Awaits {
 
 /// The conditions of `until CONDITION; do sleep 2; done`. Never change or remove one that was released.
 const CONDITIONS: [(&str, Awaits); 6] = [
-    // 0.5.0, guides/upgrade.md.
+    // 0.5.0 and 0.6.0, guides/upgrade.md.
     (r#"(set -o pipefail; quire status | grep '^shop  *running ' | grep -wF "$HOSTNAME")"#, Awaits::App),
-    // 0.4.0 and 0.5.0, guides/operations.md; 0.5.0, guides/notifications.md.
+    // 0.4.0 to 0.6.0, guides/operations.md; 0.5.0 and 0.6.0, guides/notifications.md.
     ("curl -fs 'localhost:4003/readyz?sync' && quire status | grep 'are healthy'", Awaits::App),
     // 0.4.0, guides/upgrade.md.
     ("curl -fs 'localhost:4003/readyz?sync' && quire status", Awaits::AllNodes),

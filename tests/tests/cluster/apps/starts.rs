@@ -505,6 +505,7 @@ fn hints_name_a_standby_that_is_untried_or_lacks_a_variable() {
 }
 
 for_each_release!(from_7c38fc1 = "7c38fc1": a_mixed_cluster_moves_and_fails_over);
+for_each_release!(from_6f477f4 = "6f477f4": a_mixed_cluster_moves_and_fails_over);
 
 fn a_mixed_cluster_moves_and_fails_over(released: &Programs) {
     let mut test = TestCluster::prepare(3, &[]);
