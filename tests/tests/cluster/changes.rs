@@ -313,3 +313,34 @@ fn a_reader_of_a_paused_node_misses_no_change() {
     let reported: Vec<_> = written.iter().map(|_| again.next_change().unwrap()["index"].as_u64()).collect();
     assert_eq!(reported, written.into_iter().map(Some).collect::<Vec<_>>());
 }
+
+/// sqlite-vec keeps 1,024 embeddings in one BLOB, and each insert changes a little of it.
+#[test]
+fn small_updates_of_a_large_blob_cost_no_reader_of_another_table_its_place() {
+    let mut test = TestCluster::start(3, &[SHORT_LOG, "--changes-mib 2"]);
+    let offline = test.followers()[0];
+    test.kill(offline);
+    let leader = test.node(test.leader()).http.clone();
+    write(&leader, "CREATE TABLE docs(n); CREATE TABLE chunks(n, vectors)");
+    let from = write(&leader, "INSERT INTO chunks VALUES (0, randomblob(150000))");
+    let add = |n: u64| write(&leader, &format!("INSERT INTO docs VALUES ({n}); UPDATE chunks SET n = {n}"));
+    let written: Vec<u64> = (1..=20).map(add).collect();
+    let [.., before_last, last] = written[..] else { panic!() };
+    // This node gets the database by a snapshot, so it fetches the changes from a member.
+    purge(&test, test.leader(), last);
+    test.start_node(offline);
+    for address in [&leader, &test.node(offline).http] {
+        let mut docs = feed(address, &format!("from={from}&tables=docs"));
+        for index in &written {
+            assert_eq!(docs.next_change().unwrap()["index"], *index);
+        }
+        let change = feed(address, &format!("from={before_last}&tables=chunks")).next_change().unwrap();
+        let (before, after) = (&change["events"][0]["before"], &change["events"][0]["after"]);
+        assert_eq!((&before["n"], &after["n"]), (&json!(19), &json!(20)));
+        assert!(before["vectors"] == after["vectors"] && after["vectors"].as_str().unwrap().len() == 200_000);
+    }
+    let (code, why) = Lines::open(&leader, &format!("from={from}"), &[]).unwrap().unwrap_err();
+    let kept = test.node(test.leader()).feed();
+    assert!(code == 410 && why.contains(&format!("\"oldest\":{}", kept["oldest"])), "{code} {why}");
+    assert!(kept["bytes"].as_u64() <= Some(2 << 20), "{kept}");
+}

@@ -17,7 +17,7 @@ const ID: TxnId = TxnId([0xa1; 16]);
 
 #[test]
 fn golden_change_feed() {
-    use segment::RecordKind::{Changes, Renamed, Truncated, Version1, View};
+    use segment::RecordKind::{Changes, LargeUpdates, Renamed, Truncated, Version1, View};
     let last = segment::FeedRecord { index: 77, time: 1_777_630_830_123, ..Default::default() };
     let part = |kind, other: &str, events: &[u8]| segment::FeedRecord {
         more: true,
@@ -37,11 +37,19 @@ fn golden_change_feed() {
         part(Truncated, "new", b""),
         last.clone(),
     ];
+    let large = part(LargeUpdates, "", tagged);
+    let location = segment::RecordLocation { file: 3, offset: 1 << 20 };
+    assert_eq!(large.reference(location).location().unwrap(), location);
+    let third = vec![large.reference(location), last.clone()];
+    let mut encoded = Vec::new();
+    large.encode(&mut encoded).unwrap();
+    golden("changes-3-large", &encoded);
     let exact = crate::feed::values::ValueFormat { exact: true, blob_array: true }.render(tagged).unwrap();
     assert_eq!(*exact, *br#"{"after":{"a":[104,105],"b":9e999,"c":{"text":[255]}}}"#);
     for (name, mut bytes, records) in [
         ("changes-1", segment::header_of_version(1, DB.0, 76), first),
-        ("changes-2", segment::header(DB.0, 76), second),
+        ("changes-2", segment::header_of_version(2, DB.0, 76), second),
+        ("changes-3", segment::header(DB.0, 76), third),
     ] {
         records.iter().for_each(|record| record.encode(&mut bytes).unwrap());
         let stored = golden(name, &bytes);

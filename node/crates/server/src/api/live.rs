@@ -89,11 +89,11 @@ pub(super) async fn follow(
         Err(refused) => return refused.into_response(),
     };
     let (from, mut older) = (tail.index(), None);
-    if let Some(oldest) = tail.oldest_if_trimmed() {
+    if let Some(oldest) = tail.oldest_if_trimmed(|record| filter.skips(record)) {
         // Entries before this database's creation can only belong to an earlier database with the same name.
         let source = match from < id.0 {
             true => Err(OlderChangesError::NoSource),
-            false => OlderChanges::find(&api, (&name, id), (from, oldest)).await,
+            false => OlderChanges::find(&api, (&name, id), (from, oldest), &filter.tables).await,
         };
         match source {
             Ok(source) => {
@@ -443,7 +443,8 @@ impl FeedStream {
             return Err(OlderChangesError::MidTransaction);
         }
         let range = (self.tail.index(), oldest);
-        self.older = Some(OlderChanges::find(&self.api, (&self.name, self.id), range).await?);
+        let tables = &self.lines.filter.tables;
+        self.older = Some(OlderChanges::find(&self.api, (&self.name, self.id), range, tables).await?);
         self.tail.skip_to(oldest);
         Ok(())
     }

@@ -37,13 +37,15 @@ pub(super) enum OlderChanges {
 }
 
 impl OlderChanges {
-    /// Finds a database's changes after the first entry of `range`, up to and including the second.
+    /// Finds a database's changes after the first entry of `range`, up to and including the second. They
+    /// include at least those of `tables`, or all if that is empty.
     pub(super) async fn find(
         api: &Arc<Api>,
         (name, id): (&str, DbId),
         range: (u64, u64),
+        tables: &[String],
     ) -> Result<OlderChanges, OlderChangesError> {
-        match PeerFeed::find(&api.node, id, range).await? {
+        match PeerFeed::find(&api.node, id, range, tables).await? {
             Some(member) => Ok(OlderChanges::Member(member)),
             None => Box::pin(ArchivedChanges::new(api, name, range)).await.map(OlderChanges::Archive),
         }

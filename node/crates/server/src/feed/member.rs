@@ -10,6 +10,7 @@
 //!   request  0  u8 6, u8 version 1, u8 the newest version of records that the client reads (0 means 1), 5 × 0
 //!            8  u64 database id; u64 × 2: changes after this entry, up to this one
 //!           32  u64 × 2: file and offset where the last chunk ended, as the member reported; at first 0
+//!           48  optionally a JSON array of tables: other tables' records may come without their events
 //! member → client
 //!   records  u8 7, then records as in the member's files (`segment`), divided anywhere
 //!   end      0  u8 8, u8 1 if there are more, 6 × 0
@@ -22,7 +23,8 @@
 
 use super::error::TailError;
 use super::memory::MAX_BYTES_PER_RECORD_BYTE;
-use super::segment::{self, FeedRecord};
+use super::segment::FeedRecord;
+use super::select::FeedFilter;
 use super::store::{Feeds, read_record};
 use super::tail::{Bookmark, Tail, TailItem};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -47,6 +49,10 @@ const RECORDS: u8 = 7;
 const END: u8 = 8;
 const REFUSED: u8 = 5;
 const VERSION: u8 = 1;
+/// The version of the records that members exchange. The later ones differ only in how they are stored.
+const RECORDS_VERSION: u8 = 2;
+/// The length of a request without its tables.
+const REQUEST_BYTES: usize = 48;
 /// The approximate size of a chunk, and the maximum size of a frame's records.
 const CHUNK_BYTES: usize = 1 << 20;
 /// Timeout for connecting to a member. A reader may wait this long if the member is down.
@@ -95,7 +101,7 @@ enum ServeError {
     Read(#[from] io::Error),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct FetchRequest {
     database: DbId,
     after: u64,
@@ -103,6 +109,8 @@ struct FetchRequest {
     bookmark: Bookmark,
     /// The newest record format version that the client can read.
     records: u8,
+    /// The tables that the reader has selected; empty for all.
+    tables: Vec<String>,
 }
 
 /// Complete records, and the position of the next record, if more follow.
@@ -140,30 +148,38 @@ fn read_u64(frame: &[u8], at: usize) -> Option<u64> {
 }
 
 impl FetchRequest {
-    fn encode(self) -> Bytes {
-        let mut out = BytesMut::with_capacity(48);
+    fn encode(&self) -> Bytes {
+        let mut out = BytesMut::with_capacity(REQUEST_BYTES);
         out.put_slice(&[REQUEST, VERSION, self.records, 0, 0, 0, 0, 0]);
         let Bookmark { file, offset } = self.bookmark;
         [self.database.0, self.after, self.upto, file, offset]
             .iter()
             .for_each(|number| out.put_u64_le(*number));
+        if !self.tables.is_empty() {
+            out.put_slice(serde_json::json!(self.tables).to_string().as_bytes());
+        }
         out.freeze()
     }
 
     fn decode(frame: &[u8]) -> Option<FetchRequest> {
         let [REQUEST, VERSION, records, ..] = *frame else { return None };
         let bookmark = Bookmark { file: read_u64(frame, 32)?, offset: read_u64(frame, 40)? };
+        let tables = match frame.get(REQUEST_BYTES..)? {
+            [] => Vec::new(),
+            json => serde_json::from_slice(json).ok()?,
+        };
         Some(FetchRequest {
             database: DbId(read_u64(frame, 8)?),
             after: read_u64(frame, 16)?,
             upto: read_u64(frame, 24)?,
             bookmark,
             records,
+            tables,
         })
     }
 
     /// Requests a chunk from a member.
-    async fn send(self, node: &Node, to: NodeId) -> Result<(NodeId, Chunk), FetchError> {
+    async fn send(&self, node: &Node, to: NodeId) -> Result<(NodeId, Chunk), FetchError> {
         let opened = timeout(CONNECT_TIMEOUT, node.raft().open_bulk(to)).await;
         let mut stream = opened.map_err(|_| RequestError::TimedOut(CONNECT_TIMEOUT))??;
         stream.send(vec![self.encode()]).await?;
@@ -197,13 +213,21 @@ impl PeerFeed {
         node: &Arc<Node>,
         database: DbId,
         (after, upto): (u64, u64),
+        tables: &[String],
     ) -> Result<Option<PeerFeed>, Exhausted> {
-        let request =
-            FetchRequest { database, after, upto, bookmark: Bookmark::default(), records: segment::VERSION };
+        let request = FetchRequest {
+            database,
+            after,
+            upto,
+            bookmark: Bookmark::default(),
+            records: RECORDS_VERSION,
+            tables: tables.to_vec(),
+        };
         let others = node.raft_status().peers.into_keys().filter(|id| *id != node.id());
         let lacks_memory = &AtomicBool::new(false);
         let requests: Vec<_> = others
             .map(|id| {
+                let request = request.clone();
                 Box::pin(async move {
                     let response = request.send(node, id).await;
                     lacks_memory.fetch_or(matches!(response, Err(FetchError::Memory(_))), Relaxed);
@@ -323,11 +347,12 @@ fn read_chunk(tail: &mut Tail, request: FetchRequest) -> io::Result<Chunk> {
     let chunk =
         |records: Vec<u8>, more| Chunk { memory: Reservation::existing(records.len()), records, more };
     let mut records = Vec::new();
+    let filter = FeedFilter { tables: request.tables, ..FeedFilter::default() };
     while records.len() < CHUNK_BYTES {
-        match tail.step(|_| true, |_| false)? {
+        match tail.step(|_| true, |record| filter.skips(record))? {
             TailItem::Record(record) if record.index <= request.upto => {
                 let record =
-                    if request.records < segment::VERSION { record.into_version_1()? } else { record };
+                    if request.records < RECORDS_VERSION { record.into_version_1()? } else { record };
                 record.encode(&mut records)?;
             }
             TailItem::Record(_) | TailItem::Wait => return Ok(chunk(records, None)),
@@ -346,11 +371,15 @@ mod tests {
     #[test]
     fn a_request_round_trips() {
         let bookmark = Bookmark { file: 4, offset: 5 };
-        let request = FetchRequest { database: DbId(1), after: 2, upto: 3, bookmark, records: 2 };
+        let request =
+            FetchRequest { database: DbId(1), after: 2, upto: 3, bookmark, records: 2, tables: Vec::new() };
         let bytes = request.encode();
         assert_eq!(bytes, [0x02_01_06, 1, 2, 3, 4, 5].map(u64::to_le_bytes).concat(), "as released");
         assert!(is_request(&bytes));
-        assert_eq!(FetchRequest::decode(&bytes), Some(request));
+        assert_eq!(FetchRequest::decode(&bytes), Some(request.clone()));
+        let filtered = FetchRequest { tables: vec!["a,\"b".into()], ..request };
+        assert!(filtered.encode().starts_with(&bytes), "released versions ignore the rest");
+        assert_eq!(FetchRequest::decode(&filtered.encode()), Some(filtered));
         assert!((0..bytes.len()).all(|end| FetchRequest::decode(&bytes[..end]).is_none()));
     }
 }

@@ -82,11 +82,15 @@ fn apply_setting(node: &Node, feeds: &Feeds) {
         .for_each(|database| feeds.reset(database.id));
 }
 
-/// Removes the feeds of databases that were dropped while the node was down.
+/// Removes the feeds of databases that were dropped while the node was down, and opens the others.
 async fn sweep(node: Arc<Node>, feeds: Arc<Feeds>) {
     // Until the node is ready, replaying the log may still create databases.
     node.wait_ready().await;
-    let _ = spawn_blocking(move || feeds.sweep(|id| node.registry().contains(id))).await;
+    let _ = spawn_blocking(move || {
+        feeds.sweep(|id| node.registry().contains(id));
+        feeds.open_idle();
+    })
+    .await;
 }
 
 struct Reader {

@@ -15,6 +15,8 @@ use std::io;
 
 /// Approximate bytes of events in a record.
 const RECORD_BYTES: usize = 1 << 20;
+/// The updates of rows of this size get records of their own; see [`super::store::large`].
+const LARGE_ROW_BYTES: usize = 32 << 10;
 
 pub(crate) type RecordSink<'a> = &'a mut dyn FnMut(&FeedRecord) -> io::Result<()>;
 
@@ -32,6 +34,10 @@ fn new_event_array() -> Json {
     let mut events = Json::new(false);
     events.begin_array();
     events
+}
+
+fn is_large_update(change: &Change) -> bool {
+    change.after.is_some() && change.before.as_ref().is_some_and(|row| row.size() >= LARGE_ROW_BYTES)
 }
 
 impl Events {
@@ -100,6 +106,9 @@ impl Events {
     ) -> io::Result<()> {
         let events = match pair.renamed_from() {
             Some(old) => self.buffer_for(RecordKind::Renamed, name(pair), old, sink)?,
+            None if change.is_some_and(is_large_update) => {
+                self.buffer_for(RecordKind::LargeUpdates, name(pair), "", sink)?
+            }
             None => self.buffer_for(RecordKind::Changes, name(pair), "", sink)?,
         };
         match change {

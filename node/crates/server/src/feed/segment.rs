@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  0  [u8;8]  "QUIRECHG"
-//!  8  u32     version, 2
+//!  8  u32     version, 3
 //! 12  u32     0
 //! 16  u64     id of the database
 //! 24  u64     FIRST: the entry after which the file begins, as in its name, which has 16 hexadecimal digits
@@ -17,13 +17,16 @@
 //! Each transaction has at least one record, even if no row has changed. A record has events of one table, so
 //! that readers can skip tables.
 //!
-//! The records of version 1 are those of kind 0. They have one name, whose length is a u16, and plain JSON. A file of
-//! version 2 may begin with such records.
+//! A reference has two u64 in place of events: the number of a file of [large updates](super::store::large), and an
+//! offset in it.
+//!
+//! Version 2 has no references. The records of version 1 are those of kind 0. They have one name, whose length is a u16,
+//! and plain JSON. A file of a later version may begin with such records.
 
 use std::io;
 
 const MAGIC: &[u8; 8] = b"QUIRECHG";
-pub(super) const VERSION: u8 = 2;
+pub(super) const VERSION: u8 = 3;
 /// Bytes before the first record.
 pub(crate) const HEADER: u64 = 36;
 /// Bytes before the part that a record's checksum covers.
@@ -46,6 +49,22 @@ pub(crate) enum RecordKind {
     View = 3,
     /// Marks the preceding `View` records as incomplete: rows are missing.
     Truncated = 4,
+    /// `Changes` that are updates of large rows. These are stored outside the segments.
+    LargeUpdates = 5,
+    /// Takes the place of a `LargeUpdates` record in a segment.
+    Reference = 6,
+}
+
+/// Where a `LargeUpdates` record is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RecordLocation {
+    pub(crate) file: u64,
+    pub(crate) offset: u64,
+}
+
+impl RecordLocation {
+    /// Of a record for which there was no room.
+    pub(crate) const NOWHERE: RecordLocation = RecordLocation { file: u64::MAX, offset: 0 };
 }
 
 /// A part of what a transaction has changed.
@@ -85,6 +104,25 @@ fn invalid(why: &str) -> io::Error {
 }
 
 impl FeedRecord {
+    /// A reference to this record.
+    pub(crate) fn reference(&self, location: RecordLocation) -> FeedRecord {
+        FeedRecord {
+            kind: RecordKind::Reference,
+            table: self.table.clone(),
+            other: String::new(),
+            events: [location.file, location.offset].map(u64::to_le_bytes).concat(),
+            ..*self
+        }
+    }
+
+    /// Where a reference leads.
+    pub(crate) fn location(&self) -> io::Result<RecordLocation> {
+        let ([file, offset], []) = self.events.as_chunks() else {
+            return Err(invalid("a reference is malformed"));
+        };
+        Ok(RecordLocation { file: u64::from_le_bytes(*file), offset: u64::from_le_bytes(*offset) })
+    }
+
     pub(crate) fn encode(&self, out: &mut Vec<u8>) -> io::Result<()> {
         let too_long = |_| invalid("the name of a table is too long");
         let mut names = Vec::new();
@@ -129,8 +167,9 @@ impl FeedRecord {
     pub(super) fn parse(mut bytes: Vec<u8>) -> Option<FeedRecord> {
         let number = |at: usize| Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
         let (index, time, flags) = (number(0)?, number(8)?, *bytes.get(16)?);
-        use RecordKind::{Changes, Renamed, Truncated, Version1, View};
-        let kind = *[Version1, Changes, Renamed, View, Truncated].get(usize::from(flags >> 1))?;
+        use RecordKind::{Changes, LargeUpdates, Reference, Renamed, Truncated, Version1, View};
+        let kinds = [Version1, Changes, Renamed, View, Truncated, LargeUpdates, Reference];
+        let kind = *kinds.get(usize::from(flags >> 1))?;
         let mut at = FIXED_FIELDS_LEN;
         let mut name = |width: usize| {
             let length =

@@ -1,7 +1,10 @@
 //! The files of all feeds, `DIR/changes/ID/FIRST`. A database's files are contiguous: on a gap, all of them are
-//! removed and the feed restarts. Above the size limit, the oldest files are removed, whichever database they
-//! belong to. The limit is lower on a nearly full disk.
+//! removed and the feed restarts.
+//!
+//! Before a write would exceed the size limit, the oldest segments are removed, whichever database they belong to. But
+//! [large updates](large) go first while they take over half of the limit. The limit is lower on a nearly full disk.
 
+pub(super) mod large;
 mod log;
 mod writer;
 
@@ -66,6 +69,8 @@ pub(crate) struct Feeds {
     max_bytes: u64,
     /// The current segment size in bytes.
     segment: AtomicU64,
+    /// The bytes that can be written before the limit has to be checked again.
+    headroom: AtomicU64,
     /// Returns the free space of a disk.
     free_disk_bytes: fn(&Path) -> io::Result<u64>,
     all: Mutex<FeedsState>,
@@ -86,6 +91,17 @@ struct FeedsState {
     last_read: BTreeMap<DbId, u64>,
     /// The last entry that was purged before it was read. It may have been a transaction of any database.
     purged: u64,
+}
+
+/// What a writer needs beyond the files' complete transactions and large updates.
+#[derive(Clone, Copy, Debug, Default)]
+struct Demand {
+    /// The feed whose last segment is being written, and must stay.
+    writing: Option<DbId>,
+    /// Bytes in that segment.
+    segment: u64,
+    /// Bytes of a large update.
+    large: u64,
 }
 
 /// The feeds in `/status`.
@@ -122,6 +138,7 @@ impl Feeds {
             directory: directory(data_dir),
             max_bytes,
             segment,
+            headroom: AtomicU64::new(0),
             free_disk_bytes: limits::free_disk_bytes,
             all,
             position,
@@ -272,12 +289,30 @@ impl Feeds {
 
     /// Removes the files of the databases for which `exists` is false.
     pub(super) fn sweep(&self, exists: impl Fn(DbId) -> bool) {
+        self.stored_ids().into_iter().filter(|id| !exists(*id)).for_each(|id| self.remove(id));
+    }
+
+    /// Opens the feeds that haven't been used since the node's start, so that their files count toward the limit.
+    pub(super) fn open_idle(&self) {
+        for id in self.stored_ids() {
+            let mut all = lock(&self.all);
+            if all.logs.contains_key(&id) {
+                continue;
+            }
+            let directory = self.directory.join(id.to_string());
+            match FeedLog::open(id, &directory) {
+                Ok(Some(log)) => _ = all.logs.insert(id, Arc::new(log)),
+                Ok(None) => {}
+                Err(error) => warn!("{}: {error}", directory.display()),
+            }
+        }
+    }
+
+    /// The databases that have a directory.
+    fn stored_ids(&self) -> Vec<DbId> {
         let entries = read_dir(&self.directory).into_iter().flatten().flatten();
         let id = |name: std::ffi::OsString| name.to_str()?.parse().ok().map(DbId);
-        entries
-            .filter_map(|entry| id(entry.file_name()))
-            .filter(|id| !exists(*id))
-            .for_each(|id| self.remove(id));
+        entries.filter_map(|entry| id(entry.file_name())).collect()
     }
 
     /// The current size limit in bytes.
@@ -294,30 +329,39 @@ impl Feeds {
 
     /// Removes the oldest files above the limit.
     pub(super) fn trim(&self) {
-        self.make_space(None);
+        self.make_space(Demand::default());
     }
 
-    /// Removes the oldest files until the remaining files, plus the bytes of a database's `unfinished` transaction, fit
-    /// within the limit. Returns false if that transaction is too large.
-    fn make_space(&self, unfinished: Option<(DbId, u64)>) -> bool {
+    /// Takes bytes from the room that the last check of the limit has left, if there are enough.
+    fn take_headroom(&self, bytes: u64) -> bool {
+        let take = |left: u64| left.checked_sub(bytes);
+        self.headroom.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+    }
+
+    /// Removes files until the others and a writer's demand fit within the limit. Returns false if they can't.
+    fn make_space(&self, demand: Demand) -> bool {
         let all: Vec<_> = lock(&self.all).logs.values().cloned().collect();
-        let (writing_database, unfinished) = unfinished.map_or((None, 0), |(id, bytes)| (Some(id), bytes));
-        // Keep the last file, which holds the unfinished transaction.
-        let is_spared = |log: &FeedLog| writing_database == Some(log.id) && lock(&log.files).all.len() < 2;
+        let is_spared = |log: &FeedLog| demand.writing == Some(log.id) && lock(&log.files).all.len() < 2;
         loop {
+            all.iter().for_each(|log| log.remove_unreferenced());
             let capacity = self.capacity();
+            let large = demand.large + all.iter().map(|log| log.large.bytes()).sum::<u64>();
+            let size = large + demand.segment + all.iter().map(|log| log.segment_bytes()).sum::<u64>();
             self.segment.store(segment_bytes(capacity), Ordering::Relaxed);
-            let size: u64 = all.iter().map(|log| log.bytes()).sum();
-            if size + unfinished <= capacity {
+            self.headroom.store(capacity.saturating_sub(size), Ordering::Relaxed);
+            if size <= capacity {
                 return true;
             }
-            let candidates = all.iter().filter(|log| log.bytes() > 0 && !is_spared(log));
-            if !candidates
-                .min_by_key(|log| log.oldest_after_trim())
-                .is_some_and(|log| log.remove_first(&mut lock(&log.files)))
+            let with_segments = all.iter().filter(|log| log.segment_bytes() > 0 && !is_spared(log));
+            if large <= capacity / 2
+                && let Some(log) = with_segments.min_by_key(|log| log.oldest_after_trim())
             {
-                return unfinished <= capacity;
+                log.remove_first(&mut lock(&log.files));
+                continue;
             }
+            let with_large = all.iter().filter(|log| log.large.end_of_first().is_some());
+            let Some(log) = with_large.min_by_key(|log| log.large.end_of_first()) else { return false };
+            log.large.remove_first(log.start_of_segments());
         }
     }
 
@@ -342,6 +386,9 @@ impl Feeds {
 }
 
 #[cfg(test)]
+mod limit_tests;
+
+#[cfg(test)]
 mod tests {
     use super::super::tail::{Tail, TailItem};
     use super::log::path;
@@ -358,7 +405,7 @@ mod tests {
 
     const ID: DbId = DbId(4);
 
-    fn stored(index: u64) -> Durable {
+    pub(super) fn stored(index: u64) -> Durable {
         let position = LogPosition { index, ..LogPosition::default() };
         Durable { position, target: index, checksum: DbChecksum(0), pages: 1, stamp: Stamp::default() }
     }
@@ -411,14 +458,18 @@ mod tests {
         // The database has a transaction that the feed never saw.
         let last = feeds();
         let log = last.open(ID, &stored(11)).unwrap();
-        assert_eq!(Tail::new(log.clone(), 10).oldest_if_trimmed(), Some(11));
+        assert_eq!(Tail::new(log.clone(), 10).oldest_if_trimmed(|_| false), Some(11));
         assert_eq!(read(&mut Tail::new(log, 11)), (vec![], TailItem::Wait));
     }
 
     #[test]
-    fn a_file_of_version_1_is_continued_as_version_2() {
+    fn a_file_of_an_earlier_version_is_continued() {
+        ["changes-1", "changes-2"].into_iter().for_each(continue_golden_file);
+    }
+
+    fn continue_golden_file(name: &str) {
         let dir = tempfile::tempdir().unwrap();
-        let old = std::fs::read("../../../tests/golden/changes-1").unwrap();
+        let old = std::fs::read(format!("../../../tests/golden/{name}")).unwrap();
         let id = DbId(u64::from_le_bytes(old[16..24].try_into().unwrap()));
         let file = path(&dir.path().join(format!("changes/{id}")), 76);
         create_dir_all(file.parent().unwrap()).unwrap();
@@ -427,7 +478,7 @@ mod tests {
         let log = feeds.open(id, &stored(77)).unwrap();
         write(&mut FeedWriter::new(log.clone(), &feeds), 78, 10);
         assert_eq!(read(&mut Tail::new(log, 76)), (vec![77, 78], TailItem::Wait));
-        assert_eq!(std::fs::read(&file).unwrap()[8], 2);
+        assert_eq!(std::fs::read(&file).unwrap()[8], 3);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! never holds back trimming: if changes are removed before it reaches them, it reports them as gone.
 
 use super::error::TailError;
-use super::segment::{FeedRecord, HEADER, PREFIX};
+use super::segment::{FeedRecord, HEADER, PREFIX, RecordKind};
 use super::store::{EndReason, FeedEnd, FeedLog, FeedLookup, Feeds, Segment, read_record};
 use quire_node_core::command::DbId;
 use quire_node_engine::node::Node;
@@ -57,6 +57,30 @@ fn open(log: &FeedLog, segment: Segment, at: u64) -> io::Result<BufReader<Take<F
     let mut file = log.open_file(segment)?;
     file.seek(SeekFrom::Start(at))?;
     Ok(BufReader::new(file.take(0)))
+}
+
+fn seek(from: &mut BufReader<Take<File>>, at: u64) -> io::Result<()> {
+    from.consume(from.buffer().len());
+    from.get_mut().get_mut().seek(SeekFrom::Start(at)).map(drop)
+}
+
+/// Replaces a reference by an ordinary record of changes, as in [`Tail::step`].
+fn resolve(
+    log: &FeedLog,
+    reference: &FeedRecord,
+    has_room: impl FnOnce(usize) -> bool,
+    skips: impl Fn(&FeedRecord) -> bool,
+) -> io::Result<TailItem> {
+    let mut record = FeedRecord { kind: RecordKind::Changes, events: Vec::new(), ..reference.clone() };
+    if skips(&record) {
+        return Ok(TailItem::Record(record));
+    }
+    let large = log.large.find(reference.location()?)?;
+    if !has_room(large.length) {
+        return Ok(TailItem::NoRoom(large.length));
+    }
+    record.events = large.read(reference)?.events;
+    Ok(TailItem::Record(record))
 }
 
 /// The length of the next record, which is at the offset `at`. Consumes nothing.
@@ -118,12 +142,9 @@ impl Tail {
         Ok(Some(Tail::new(log, index)))
     }
 
-    /// If the requested changes were removed, returns the entry after which the stored ones begin.
-    pub(crate) fn oldest_if_trimmed(&self) -> Option<u64> {
-        match self.log.after(self.index) {
-            FeedLookup::Gone(oldest) => Some(oldest),
-            _ => None,
-        }
+    /// If changes were removed that the reader doesn't skip, returns the entry after which the stored ones begin.
+    pub(crate) fn oldest_if_trimmed(&self, skips: impl Fn(&FeedRecord) -> bool) -> Option<u64> {
+        Some(self.log.oldest_for(skips)).filter(|oldest| *oldest > self.index)
     }
 
     /// Continues after a later entry.
@@ -133,7 +154,7 @@ impl Tail {
 
     /// Reads the next record, if `has_room` accepts its length. Blocks on disk I/O, but doesn't wait for new changes.
     ///
-    /// A record without room comes without its events if `skips` accepts its beginning.
+    /// If `skips` accepts the beginning of a record, that may come without its events.
     pub(crate) fn step(
         &mut self,
         mut has_room: impl FnMut(usize) -> bool,
@@ -142,6 +163,9 @@ impl Tail {
         loop {
             if let Some(reason) = self.end.borrow_and_update().reason {
                 return Ok(TailItem::Ended(reason));
+            }
+            if let Some(oldest) = self.oldest_if_trimmed(&skips) {
+                return Ok(TailItem::Gone(oldest));
             }
             let (segment, is_last) = match self.log.after(self.index) {
                 FeedLookup::In(segment, is_last) => (segment, is_last),
@@ -183,8 +207,7 @@ impl Tail {
                         return Ok(TailItem::NoRoom(length));
                     };
                     let length = (PREFIX + length) as u64;
-                    from.consume(from.buffer().len());
-                    from.get_mut().get_mut().seek(SeekFrom::Start(self.at + length))?;
+                    seek(from, self.at + length)?;
                     Ok(Some((record, length)))
                 }
                 Ok(_) => read_record(from, left),
@@ -201,8 +224,28 @@ impl Tail {
                     continue;
                 }
             };
-            self.at += length;
             let is_already_read = record.index <= self.index;
+            let record = match record.kind {
+                RecordKind::Reference if !is_already_read => {
+                    match resolve(&self.log, &record, &mut has_room, &skips) {
+                        Ok(TailItem::Record(record)) => record,
+                        Ok(no_room) => {
+                            seek(from, self.at)?;
+                            return Ok(no_room);
+                        }
+                        Err(error) => {
+                            seek(from, self.at)?;
+                            // The record may have been trimmed just now.
+                            if self.oldest_if_trimmed(&skips).is_none() {
+                                self.log.discard_through(segment.first, &format!("a large update: {error}"));
+                            }
+                            continue;
+                        }
+                    }
+                }
+                _ => record,
+            };
+            self.at += length;
             if !record.more {
                 self.index = self.index.max(record.index);
             }

@@ -6,7 +6,8 @@
 //! Changes are written immediately, and synced before checkpoints and every second. When the files are opened, an
 //! incomplete transaction at the end is truncated; the Raft log still has it.
 
-use crate::feed::segment::{FeedRecord, HEADER, PREFIX, header, header_of_version};
+use super::large::LargeUpdates;
+use crate::feed::segment::{FeedRecord, HEADER, PREFIX, VERSION, header, header_of_version};
 use quire_node_core::command::DbId;
 use quire_node_util::files::remove_if_there;
 use quire_node_util::lock::lock;
@@ -56,6 +57,7 @@ pub(crate) struct FeedLog {
     pub(crate) id: DbId,
     pub(super) directory: PathBuf,
     pub(super) files: Mutex<FeedSegments>,
+    pub(in crate::feed) large: LargeUpdates,
     pub(super) end: watch::Sender<FeedEnd>,
     pub(in crate::feed) readers: AtomicUsize,
 }
@@ -79,16 +81,17 @@ pub(super) struct FeedSegments {
 }
 
 impl FeedLog {
-    fn new(id: DbId, directory: &Path, files: FeedSegments, end: FeedEnd) -> FeedLog {
+    fn new(id: DbId, directory: &Path, files: FeedSegments, large: LargeUpdates, end: FeedEnd) -> FeedLog {
         let (directory, end) = (directory.to_owned(), watch::Sender::new(end));
-        FeedLog { id, directory, files: Mutex::new(files), end, readers: AtomicUsize::new(0) }
+        FeedLog { id, directory, files: Mutex::new(files), large, end, readers: AtomicUsize::new(0) }
     }
 
     /// Starts an empty feed after entry `first`, and removes any old files.
     pub(super) fn begin(id: DbId, directory: &Path, first: u64) -> FeedLog {
         let _ = remove_dir_all(directory);
         let files = FeedSegments { oldest: first, all: VecDeque::new() };
-        FeedLog::new(id, directory, files, FeedEnd { index: first, time: 0, reason: None })
+        let end = FeedEnd { index: first, time: 0, reason: None };
+        FeedLog::new(id, directory, files, LargeUpdates::new(directory), end)
     }
 
     /// Finds the changes that were stored before the node last stopped, if there are any.
@@ -113,9 +116,17 @@ impl FeedLog {
         let (Some(oldest), Some(last)) = (all.front().map(|segment| segment.first), all.back_mut()) else {
             return Ok(None);
         };
-        let (end, bytes) = repair_tail(&path(directory, last.first), id, last.first)?;
+        let (mut end, bytes) = repair_tail(&path(directory, last.first), id, last.first)?;
         last.bytes = bytes;
-        Ok(Some(FeedLog::new(id, directory, FeedSegments { oldest, all }, end)))
+        // Times never decrease, even if the node has stopped in the first transaction of a file.
+        if bytes == HEADER
+            && let Some(previous) = all.iter().nth_back(1)
+            && let Ok((earlier, _)) = repair_tail(&path(directory, previous.first), id, previous.first)
+        {
+            end.time = earlier.time;
+        }
+        let large = LargeUpdates::open(directory, end.index)?;
+        Ok(Some(FeedLog::new(id, directory, FeedSegments { oldest, all }, large, end)))
     }
 
     /// The feed's progress.
@@ -130,25 +141,46 @@ impl FeedLog {
 
     /// The entry after which all changes are stored.
     pub(crate) fn oldest(&self) -> u64 {
+        self.oldest_for(|_| false)
+    }
+
+    /// The entry after which all changes are stored that a reader doesn't skip.
+    pub(in crate::feed) fn oldest_for(&self, skips: impl Fn(&FeedRecord) -> bool) -> u64 {
+        self.start_of_segments().max(self.large.trimmed_through(skips))
+    }
+
+    /// The entry after which the segments begin.
+    pub(super) fn start_of_segments(&self) -> u64 {
         lock(&self.files).oldest
     }
 
     pub(super) fn bytes(&self) -> u64 {
+        self.segment_bytes() + self.large.bytes()
+    }
+
+    pub(super) fn segment_bytes(&self) -> u64 {
         lock(&self.files).all.iter().map(|segment| segment.bytes).sum()
     }
 
-    /// What [`FeedLog::oldest`] would be without the oldest file.
+    /// Where the segments would begin without the oldest one.
     pub(super) fn oldest_after_trim(&self) -> u64 {
         lock(&self.files).all.get(1).map_or(self.end().index, |segment| segment.first)
     }
 
-    /// Removes the oldest file. Returns false if there is none.
-    pub(super) fn remove_first(&self, files: &mut FeedSegments) -> bool {
-        let Some(oldest) = files.all.pop_front() else { return false };
+    /// Removes the oldest segment.
+    pub(super) fn remove_first(&self, files: &mut FeedSegments) {
+        let Some(oldest) = files.all.pop_front() else { return };
         files.oldest = files.all.front().map_or(self.end().index, |segment| segment.first);
         let path = path(&self.directory, oldest.first);
         let _ = remove_if_there(&path).inspect_err(|error| warn!("{}: {error}", path.display()));
-        true
+    }
+
+    /// Removes the files of large updates whose segments are gone.
+    pub(super) fn remove_unreferenced(&self) {
+        let oldest = self.start_of_segments();
+        while self.large.end_of_first().is_some_and(|end| end <= oldest) {
+            self.large.remove_first(oldest);
+        }
     }
 
     /// Removes a missing or corrupt file from the feed, together with all earlier files. If that file is the last one,
@@ -162,7 +194,7 @@ impl FeedLog {
             path(&self.directory, first).display()
         );
         if at + 1 < files.all.len() {
-            (0..=at).for_each(|_| _ = self.remove_first(&mut files));
+            (0..=at).for_each(|_| self.remove_first(&mut files));
         } else {
             drop(files);
             self.end_with(EndReason::Gap);
@@ -208,8 +240,8 @@ fn repair_tail(path: &Path, id: DbId, first: u64) -> io::Result<(FeedEnd, u64)> 
         return Ok(end);
     }
     from.read_exact(&mut head)?;
-    if head == header_of_version(1, id.0, first) {
-        // Upgrade the header before appending version 2 records, which earlier versions would misread.
+    if (1..VERSION).any(|version| head == header_of_version(version, id.0, first)) {
+        // Upgrade the header before appending records of this version, which earlier versions would misread.
         file.write_all_at(&header(id.0, first), 0)?;
         file.sync_data()?;
     } else if head != header(id.0, first) {
