@@ -19,24 +19,24 @@ use std::process::Command;
 
 const ROWS: &str = "SELECT group_concat(n) FROM t";
 
-fn new_key() -> String {
+pub(crate) fn new_key() -> String {
     let line = String::from_utf8(quire(&["archive-key"]).stdout).unwrap();
     line.strip_prefix("QUIRE_ARCHIVE_KEY=").and_then(|key| key.strip_suffix('\n')).unwrap().to_owned()
 }
 
 /// Sets the keys of a node's next start.
-fn set_keys(test: &mut TestCluster, node: u64, keys: &str) {
+pub(crate) fn set_keys(test: &mut TestCluster, node: u64, keys: &str) {
     test.node_mut(node).env = vec![(KEY_VARIABLE.into(), keys.into())];
 }
 
-fn restart(test: &mut TestCluster, node: u64, keys: &str) {
+pub(crate) fn restart(test: &mut TestCluster, node: u64, keys: &str) {
     test.stop(node);
     set_keys(test, node, keys);
     test.start_node(node);
     test.wait("the node to be ready", || test.node(node).is_ready() && test.node(node).leader().is_some());
 }
 
-fn start(nodes: u64, keys: &str, flags: &[&str]) -> TestCluster {
+pub(crate) fn start(nodes: u64, keys: &str, flags: &[&str]) -> TestCluster {
     let mut test = TestCluster::prepare(nodes, flags);
     (1..=nodes).for_each(|node| set_keys(&mut test, node, keys));
     test.cluster.start().unwrap();
@@ -44,17 +44,17 @@ fn start(nodes: u64, keys: &str, flags: &[&str]) -> TestCluster {
 }
 
 /// Runs `quire` with these keys. Returns its output, or its errors.
-fn with_keys(keys: &str, arguments: &[&str]) -> Result<String, String> {
+pub(crate) fn with_keys(keys: &str, arguments: &[&str]) -> Result<String, String> {
     let output = Command::new(&programs().quire).args(arguments).env(KEY_VARIABLE, keys).output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
 }
 
-fn verdict(test: &TestCluster) -> Value {
+pub(crate) fn verdict(test: &TestCluster) -> Value {
     get(&test.node(1).http, "/nodes?details&ver=2").json()["verdict"].take()
 }
 
-fn wait_finding(test: &TestCluster, cause: &str, words: &str) {
+pub(crate) fn wait_finding(test: &TestCluster, cause: &str, words: &str) {
     test.wait(words, || {
         let matches = |it: &Value| it["cause"] == cause && it["message"].as_str().unwrap().contains(words);
         verdict(test)["findings"].as_array().unwrap().iter().any(matches)
@@ -62,22 +62,22 @@ fn wait_finding(test: &TestCluster, cause: &str, words: &str) {
 }
 
 /// An encrypted archive in a directory.
-struct Site(tempfile::TempDir);
+pub(crate) struct Site(tempfile::TempDir);
 
 impl Site {
-    fn new() -> Site {
+    pub(crate) fn new() -> Site {
         Site(tempfile::Builder::new().prefix("quire-archive-").tempdir().unwrap())
     }
 
-    fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.0.path().join("archive")
     }
 
-    fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         format!("age+file://{}", self.path().display())
     }
 
-    fn wait_recorded(&self, test: &TestCluster, entry: u64) {
+    pub(crate) fn wait_recorded(&self, test: &TestCluster, entry: u64) {
         test.wait("the manifest to have the entry", || {
             let bytes = std::fs::read(self.path().join("quire.json")).unwrap_or_default();
             let manifest: Value = serde_json::from_slice(&bytes).unwrap_or_default();
@@ -91,7 +91,7 @@ impl Site {
         found.lines().map(|path| (path.into(), std::fs::read(path).unwrap())).collect()
     }
 
-    fn restored_rows(&self, url: &str, keys: &str) -> Result<String, String> {
+    pub(crate) fn restored_rows(&self, url: &str, keys: &str) -> Result<String, String> {
         let out = self.0.path().join("out.db");
         with_keys(keys, &["restore", "--from", url, "--db", "main", "--force", out.to_str().unwrap()])?;
         Ok(stock(&out, ROWS).unwrap())

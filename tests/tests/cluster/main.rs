@@ -6,6 +6,7 @@ mod apps;
 mod archive;
 mod archive_health;
 mod archive_history;
+mod archive_switch;
 mod auth;
 mod backup;
 mod behaviour;

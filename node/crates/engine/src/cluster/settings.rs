@@ -228,7 +228,11 @@ async fn propose_next(node: &Arc<Node>) -> Result<(), LeaderError> {
     let index = newest.map_err(|why| LeaderError::Unavailable(why.to_string()))?;
     node.wait_dispatched(index).await;
     let Some(next) = next_change(node) else { return Ok(()) };
-    change(node, next.clone()).await?;
+    let changed = change(node, next.clone()).await;
+    if let Err(LeaderError::Refused(_)) = changed {
+        node.settings().refused(&next);
+    }
+    changed?;
     node.settings().applied(&next);
     if let SettingChange::Set { key, .. } = next {
         info!("--{key} has changed since the last start, and is the cluster's setting now");

@@ -3,6 +3,7 @@
 //! | the flag | the value in effect |
 //! |---|---|
 //! | has changed since this node's last start | the flag's, which becomes the cluster's |
+//! | has changed, but the cluster refuses it for now | the cluster's, if it has a value or has unset it |
 //! | is unchanged or new, and the cluster has no value | the flag's, which becomes the cluster's |
 //! | is unchanged or new, and the cluster has a value, or has unset it | the cluster's; a difference is reported |
 //!
@@ -17,10 +18,11 @@ use quire_node_core::settings::{APP_KEY_PREFIX, ClusterSettings, SettingChange};
 use quire_node_core::voters::VOTERS;
 use quire_node_util::files::replace_file;
 use quire_node_util::lock::lock;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use tokio::sync::{RwLock, watch};
+use tokio::sync::{Notify, RwLock, watch};
 use tracing::warn;
 
 /// The cluster-wide settings, combined with this node's flags.
@@ -32,6 +34,12 @@ pub struct NodeSettings {
     stored: Mutex<Option<SettingValues>>,
     /// Flags that have changed since the last start, and are not in the log yet.
     changed: Mutex<SettingValues>,
+    /// The keys of those that the cluster has refused. They are proposed again until it accepts them.
+    refused: Mutex<BTreeSet<String>>,
+    /// Notified after each refresh, which follows when the cluster accepts or refuses a flag.
+    decided: Notify,
+    /// The cluster's archive before this start applied any entry.
+    pub(crate) archive_at_start: Option<String>,
     cluster: watch::Receiver<ClusterSettings>,
     effective: watch::Sender<SharedSettings>,
     /// Read-locked while a node joins, and write-locked while the first entry with settings is proposed. So no node of
@@ -66,11 +74,15 @@ impl NodeSettings {
         let mut changed = flags.clone();
         changed.retain(|key, value| before.get(key) != Some(value));
         let (effective, first_entry, wants_chained_entries) = Default::default();
+        let archive_at_start = cluster.borrow().archive_url().map(str::to_owned);
         let settings = NodeSettings {
             path,
             flags,
             stored: Mutex::new(stored),
             changed: Mutex::new(changed),
+            refused: Mutex::default(),
+            decided: Notify::new(),
+            archive_at_start,
             cluster,
             effective,
             first_entry,
@@ -96,10 +108,29 @@ impl NodeSettings {
                 None => values.remove(key),
             };
         }
-        values.extend(lock(&self.changed).clone());
+        values.extend(self.undecided());
         // Its value also depends on the membership (`cluster/voters.rs`).
         values.remove(VOTERS);
         values
+    }
+
+    /// The changed flags that the cluster has neither accepted nor refused yet.
+    fn undecided(&self) -> SettingValues {
+        let mut changed = lock(&self.changed).clone();
+        changed.retain(|key, _| !lock(&self.refused).contains(key));
+        changed
+    }
+
+    /// Waits while a changed flag overrides the cluster's setting, and the cluster may still refuse it.
+    pub(crate) async fn wait_decided(&self, key: &str) {
+        loop {
+            let decided = self.decided.notified();
+            let overrides = self.cluster.borrow().values.contains_key(key);
+            if !overrides || !self.undecided().contains_key(key) {
+                return;
+            }
+            decided.await;
+        }
     }
 
     /// Reads the parsed values.
@@ -124,6 +155,7 @@ impl NodeSettings {
             warn!("{ZERO_RETENTION}");
         }
         self.effective.send_if_modified(|effective| std::mem::replace(effective, now.clone()) != now);
+        self.decided.notify_waiters();
     }
 
     /// Requests a settings entry, if the log has none. Such an entry proves that all members can read chained entries,
@@ -132,10 +164,11 @@ impl NodeSettings {
         self.wants_chained_entries.send_if_modified(|wants| !std::mem::replace(wants, true));
     }
 
-    /// The next flag that must be proposed to the log.
+    /// The next flag that must be proposed to the log. A refused flag doesn't hold up other changed ones.
     pub(crate) fn next_change(&self) -> Option<SettingChange> {
-        if let Some((key, value)) = lock(&self.changed).first_key_value() {
-            return Some(SettingChange::Set { key: key.clone(), value: Some(value.clone()) });
+        let changed = self.undecided().pop_first().or_else(|| lock(&self.changed).clone().pop_first());
+        if let Some((key, value)) = changed {
+            return Some(SettingChange::Set { key, value: Some(value) });
         }
         let cluster = self.cluster.borrow();
         if let Some((key, value)) = self.flags.iter().find(|(key, _)| !cluster.values.contains_key(*key)) {
@@ -149,6 +182,14 @@ impl NodeSettings {
     pub(crate) fn applied(&self, change: &SettingChange) {
         if let SettingChange::Set { key, .. } = change {
             lock(&self.changed).remove(key);
+        }
+        self.refresh();
+    }
+
+    /// Records that the cluster has refused a change from `next_change`.
+    pub(crate) fn refused(&self, change: &SettingChange) {
+        if let SettingChange::Set { key, .. } = change {
+            lock(&self.refused).insert(key.clone());
         }
         self.refresh();
     }
@@ -168,10 +209,13 @@ impl NodeSettings {
         Ok(())
     }
 
-    /// Describes each flag and each cluster setting that has no effect on this node.
+    /// Describes each flag and each cluster setting that has no effect on this node. A refusal is reported separately.
     pub fn ignored(&self) -> Vec<String> {
-        let values = self.values();
-        let ignored = self.flags.iter().filter(|(key, value)| values.get(*key) != Some(value));
+        let (values, changed) = (self.values(), lock(&self.changed).clone());
+        let ignored = self
+            .flags
+            .iter()
+            .filter(|(key, value)| values.get(*key) != Some(value) && !changed.contains_key(*key));
         let describe = |(key, value): (&String, &String)| {
             let has = values.get(key).map_or("has unset it".to_owned(), |value| format!("has {value}"));
             format!(
@@ -187,6 +231,7 @@ impl NodeSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures_util::FutureExt as _;
 
     #[test]
     fn only_a_changed_flag_overrides_the_cluster() {
@@ -219,6 +264,35 @@ mod tests {
         });
         NodeSettings::new(dir.path(), SettingValues::new(), cluster.subscribe()).store().unwrap();
         assert_eq!(state(&start("c")), (String::new(), 1, None));
+    }
+
+    /// Regression: the node used an archive that its cluster didn't.
+    #[test]
+    fn a_refused_flag_has_no_effect_until_the_cluster_accepts_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let set = |key: &str, value: &str| SettingChange::Set { key: key.into(), value: Some(value.into()) };
+        let (archive, pipeline) = (set("archive", "age+file:///new"), set("pipeline", "on"));
+        let cluster = watch::Sender::new(ClusterSettings::default());
+        cluster.send_modify(|cluster| cluster.apply(1, set("archive", "file:///old")));
+        NodeSettings::new(dir.path(), SettingValues::new(), cluster.subscribe()).store().unwrap();
+        let flags = [("archive", "age+file:///new"), ("pipeline", "on")];
+        let flags = flags.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+        let settings = NodeSettings::new(dir.path(), flags, cluster.subscribe());
+        let url = || settings.get(|shared| shared.archive.clone()).unwrap();
+        let accept = |index, change: &SettingChange| {
+            assert_eq!(settings.next_change().as_ref(), Some(change));
+            cluster.send_modify(|cluster| cluster.apply(index, change.clone()));
+            settings.applied(change);
+        };
+
+        let mut decided = Box::pin(settings.wait_decided("archive"));
+        assert!(decided.as_mut().now_or_never().is_none());
+        settings.refused(&archive);
+        assert!(decided.now_or_never().is_some());
+        assert_eq!((url().as_str(), settings.ignored()), ("file:///old", Vec::new()));
+        accept(2, &pipeline);
+        accept(3, &archive);
+        assert_eq!((url().as_str(), settings.next_change()), ("age+file:///new", None));
     }
 
     /// Regression: such settings fell back to their defaults without a word.

@@ -10,6 +10,7 @@
 //! | `queue`, `upload`, `snapshot` | schedule, encode and upload transactions and snapshots |
 //! | `maintenance` | writes the manifest, and runs surveys and compaction |
 //! | `lineage` | verifies that the archive has this cluster's history |
+//! | `former` | marks the archives that the cluster has left as out of date |
 //! | `inspect` | reads what earlier leaders have archived of each database |
 //! | `bootstrap` | starts a new cluster from the archive |
 //! | `settings` | selects the settings that are archived and restored |
@@ -17,6 +18,7 @@
 //! | `resolver`, `log` | resolve a request to a historical view, with recent entries from the log |
 
 pub mod bootstrap;
+mod former;
 mod inspect;
 pub(crate) mod lineage;
 pub mod log;

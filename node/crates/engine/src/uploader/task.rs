@@ -2,20 +2,18 @@
 //! manifest, so that `monitor.rs` can compare it with the log.
 
 use super::monitor::{oldest_missing_time, record_failure, record_manifest};
-use super::{MANIFEST_INTERVAL, interval, is_uploader, lineage, monitor, open_archive, run_uploader};
-use crate::cluster::{self, PeerRequest, PeerResponse, read_index};
+use super::{MANIFEST_INTERVAL, former, interval, is_uploader, lineage, monitor, open_archive, run_uploader};
+use crate::cluster::{self, PeerRequest, PeerResponse};
+use crate::node::Node;
 use crate::node::archived::{ArchiveStatus, FinalUploadError, LeaderReport, ShutdownPhase};
-use crate::node::{Node, confirmed};
 use quire_node_archive::ArchiveError;
 use quire_node_archive::key::{ArchiveKeys, KeyError};
 use quire_node_archive::store::{Archive, MANIFEST_REFRESH_INTERVAL, abort_unfinished};
 use quire_node_archive::url::is_encrypted;
 use quire_node_core::faults::FaultCause;
 use quire_raft::{NodeId, ServerState};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
@@ -32,8 +30,15 @@ const KEY_UNUSED: &str = "warning: it has QUIRE_ARCHIVE_KEY, but the archive is 
 
 /// Maintains the archive that the cluster's settings name, and follows changes of that setting, until the node stops.
 pub async fn run(node: Arc<Node>) {
+    tokio::select! {
+        biased;
+        () = former::run(&node) => {}
+        () = follow_setting(&node) => {}
+    }
+}
+
+async fn follow_setting(node: &Arc<Node>) {
     let mut settings = node.settings().watch();
-    let mut superseding = BTreeMap::<String, JoinHandle<()>>::new();
     loop {
         let url = node.archive().url();
         let is_key_unused = url.as_deref().is_some_and(|url| !is_encrypted(url))
@@ -44,50 +49,16 @@ pub async fn run(node: Arc<Node>) {
             switched.map(|shared| shared.archive.clone())
         };
         tokio::select! {
-            () = maintain(node.clone(), url.clone().unwrap_or_default()), if url.is_some() => return,
-            () = monitor::run(&node), if url.is_some() => return,
-            () = lineage::meet_leaders(&node), if url.is_some() => return,
+            // An archive whose flag the cluster has just refused must not be begun.
+            biased;
             switched = switched => match switched {
-                Ok(next) => {
-                    // The cluster may switch back to a former archive, which must then not be marked as superseded.
-                    next.iter().filter_map(|next| superseding.remove(next)).for_each(|task| task.abort());
-                    if let Some(url) = url {
-                        superseding.insert(url.clone(), tokio::spawn(supersede(node.clone(), url)));
-                    }
-                    node.archive().reset(next);
-                }
+                Ok(next) => node.archive().reset(next),
                 Err(_) => return,
             },
+            () = maintain(node.clone(), url.clone().unwrap_or_default()), if url.is_some() => return,
+            () = monitor::run(node), if url.is_some() => return,
+            () = lineage::meet_leaders(node), if url.is_some() => return,
         }
-    }
-}
-
-/// Marks a former archive as out of date, as soon as it is reachable.
-async fn supersede(node: Arc<Node>, url: String) {
-    loop {
-        // A node that replays the log passes through outdated settings, so it must catch up before each attempt.
-        let Ok(index) = confirmed::newest(&node, read_index, Instant::now() + MAX_BACKOFF).await else {
-            sleep(MAX_BACKOFF).await;
-            continue;
-        };
-        node.wait_dispatched(index).await;
-        let Some(successor) = lineage::successor(&node, &url) else { return };
-        let marked = async {
-            let archive = open_archive(&node, &url, false).await?;
-            lineage::supersede(&node, &archive, &successor).await
-        };
-        match marked.await {
-            Ok(()) | Err(ArchiveError::DirectoryMissing(_)) => return,
-            // The leader's last write, or another member's mark, came in between.
-            Err(ArchiveError::ManifestChanged) => {
-                sleep(MIN_BACKOFF).await;
-                continue;
-            }
-            Err(why) => {
-                warn!("the former archive {url} can't be marked as out of date; don't restore it: {why}")
-            }
-        }
-        sleep(CLEANUP_INTERVAL).await;
     }
 }
 
@@ -97,6 +68,7 @@ async fn maintain(node: Arc<Node>, url: String) {
     // Until the cluster has voters, the node may still restore the archive, or get another archive's URL from the
     // cluster.
     let _ = node.raft().watch().wait_for(|status| !status.voters.is_empty()).await;
+    node.settings().wait_decided("archive").await;
     let mut backoff = MIN_BACKOFF;
     loop {
         let (began, phase) = (Instant::now(), node.archive().shutdown_phase());
