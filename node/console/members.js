@@ -26,6 +26,7 @@ import { count, size } from './value.js';
 /**
  * @typedef {object} Archive how far the archive is, as a node knows it
  * @property {number} [holes] between how many states others are missing
+ * @property {string | null} [key_fingerprint] of an encrypted archive's key
  * @property {number} size in bytes
  * @property {number | null} oldest its earliest point in time, in milliseconds since 1970
  */
@@ -181,9 +182,10 @@ export function describeArchive(members) {
   const reporting = members.filter(({ details }) => details?.archive);
   const archive = (reporting.find(({ leader }) => leader) ?? reporting[0])?.details?.archive;
   if (!archive) return '';
-  const { size: bytes, oldest, holes = 0 } = archive;
-  if (oldest === null) return 'No state is known to be archived yet.';
-  return `${size(bytes)}, back to ${new Date(oldest).toLocaleString()}${holes > 0 ? `, with ${count(holes, 'gap')}` : ''}.`;
+  const { size: bytes, oldest, holes = 0, key_fingerprint: fingerprint } = archive;
+  const key = fingerprint ? ` Its key has the fingerprint ${fingerprint.slice(0, 16)}.` : '';
+  if (oldest === null) return `No state is known to be archived yet.${key}`;
+  return `${size(bytes)}, back to ${new Date(oldest).toLocaleString()}${holes > 0 ? `, with ${count(holes, 'gap')}` : ''}.${key}`;
 }
 
 /**

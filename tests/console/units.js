@@ -285,6 +285,8 @@ async function descriptions() {
   assert.deepEqual(work([member('3', { transfer: { received: 1, total: 4 } })]), ['web-3 is receiving main: 25 %']);
   const archive = { size: 3_000_000, oldest: 1_777_630_830_000, holes: 2 };
   assert.match(describeArchive([member('1', {}, archive)]), /^2.9 MiB, back to .*2026.*, with 2 gaps\.$/);
+  const encrypted = { ...archive, key_fingerprint: '0123456789abcdef'.repeat(4) };
+  assert.match(describeArchive([member('1', {}, encrypted)]), /gaps\. Its key has the fingerprint 0123456789abcdef\.$/);
   assert.equal(describeArchive([member('1')]), '');
 
   const { appSeverity, describeApp } = await load('apps.js');

@@ -180,7 +180,12 @@ pub(super) fn verify(
         // The leader may be about to create the manifest.
         Ok(()) | Err(ArchiveError::ManifestMissing) => {}
         Err(why) => {
-            return Ok(ArchiveFaults { faults: vec![format!("the archive's store: {why}")], differs: false });
+            let faults = vec![format!("the archive's store: {why}")];
+            return Ok(ArchiveFaults {
+                faults,
+                differs: false,
+                key_fingerprint: source.archive.key_fingerprint(),
+            });
         }
     }
     let names = Vec::from_iter(states.iter().map(|(name, ..)| (*name).to_owned()));
@@ -209,7 +214,7 @@ pub(super) fn verify(
     }
     // Only the uploader knows whether the archive's later states belong to this cluster.
     problems.extend(status()?["error"].as_str().map(|why| format!("the archive: {why}")));
-    Ok(ArchiveFaults { faults: problems, differs })
+    Ok(ArchiveFaults { faults: problems, differs, key_fingerprint: source.archive.key_fingerprint() })
 }
 
 /// Requests a new snapshot of a database, and returns a sentence with the result.
@@ -229,6 +234,8 @@ pub(super) struct ArchiveFaults {
     pub(super) faults: Vec<String>,
     /// Whether a database was restored, and has another checksum.
     pub(super) differs: bool,
+    /// The fingerprint of the key that the manifest names.
+    pub(super) key_fingerprint: Option<String>,
 }
 
 /// Refuses to overwrite a file of the archive that is being read.

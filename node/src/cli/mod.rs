@@ -183,7 +183,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         CliCommand::Tx(args) => tx::run(&args),
         CliCommand::Recover(args) => recover::run(&args),
         CliCommand::Passwd => passwd::run(),
-        CliCommand::ArchiveKey => Ok(archive_key::run()),
+        CliCommand::ArchiveKey => archive_key::run(),
         CliCommand::Host(args) => host::run(&args),
     }
 }

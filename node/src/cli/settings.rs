@@ -1,11 +1,12 @@
 //! `quire config`: shows and changes the cluster's settings.
 
+use super::archive_key;
 use super::client::{Client, list, text};
 use super::shell::visible;
 use crate::args::ConfigAction;
 use quire_node_archive::url::archive_url;
 use quire_node_engine::config::shared::{ZERO_RETENTION, check_key, describe_default};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::process::ExitCode;
 
 /// Applies the requested change, if any, and prints the settings. Fails if a requested setting has no value.
@@ -27,8 +28,10 @@ pub fn run(args: &ConfigAction) -> anyhow::Result<ExitCode> {
                 (key == "archive-keep-days")
                     .then(|| format!("This deletes the archive's history older than {value} days."))
             })?;
-            let value = if key == "archive" { archive_url(value) } else { value.clone() };
-            client.post_json("/config", &json!({ "key": key, "value": value }))?
+            match key.as_str() {
+                "archive" => set_archive(&client, &archive_url(value))?,
+                _ => client.post_json("/config", &json!({ "key": key, "value": value }))?,
+            }
         }
         ConfigAction::Unset { key, .. } => {
             client.post_json("/config", &json!({ "key": key, "value": null }))?
@@ -51,4 +54,13 @@ pub fn run(args: &ConfigAction) -> anyhow::Result<ExitCode> {
         list(&response["ignored_flags"]).for_each(|line| println!("{}", visible(text(line))));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn set_archive(client: &Client, url: &str) -> anyhow::Result<Value> {
+    let former = archive_key::current_archive(client);
+    let response = client.post_json("/config", &json!({ "key": "archive", "value": url }))?;
+    if let Some(former) = former {
+        archive_key::report_switch(client, &former, url);
+    }
+    Ok(response)
 }

@@ -53,6 +53,9 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
         let leader = nodes.iter().find(|node| node.leader).and_then(|leader| leader.details.as_ref());
         if let Some(archive) = leader.map_or(&store.archive, |leader| &leader.archive) {
             println!("\n{}", archive_state(archive));
+            if let Some(fingerprint) = &archive.key_fingerprint {
+                println!("{}", super::archive_key::describe(fingerprint));
+            }
         }
     }
     Ok(match (healthy, archive_healthy) {

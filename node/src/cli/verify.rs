@@ -28,6 +28,9 @@ pub struct Report {
     pub faults: Vec<String>,
     /// Each node's result, with its `node_id` and `node_label`, by database name.
     pub databases: BTreeMap<String, Vec<Value>>,
+    /// The fingerprint of the archive's key, if an encrypted archive was verified.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub archive_key_fingerprint: Option<String>,
 }
 
 /// Runs a verification and prints the report. Fails unless all replicas are identical.
@@ -36,12 +39,13 @@ pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     let mut report = verify_with(&client, args.files, args.scrub, Duration::from_secs(args.timeout))?;
     let mut is_restorable = false;
     if args.archive {
-        let ArchiveFaults { faults, differs } =
+        let ArchiveFaults { faults, differs, key_fingerprint } =
             super::archive::verify(&args.client, &states(&report), report.identical)?;
         is_restorable = faults.is_empty();
         report.identical &= is_restorable;
         report.differs |= differs;
         report.faults.extend(faults);
+        report.archive_key_fingerprint = key_fingerprint;
     }
     if args.client.json {
         println!("{}", json!(report));
@@ -105,8 +109,14 @@ fn verify_once(client: &Client, files: bool, scrub: bool, timeout: Duration) -> 
     let started = client.post_until(path, Instant::now() + timeout)?;
     let index = started["index"].as_u64().context("the node's response has no log index")?;
     let deadline = Instant::now() + timeout;
-    let mut report =
-        Report { index, identical: true, differs: false, faults: Vec::new(), databases: BTreeMap::new() };
+    let mut report = Report {
+        index,
+        identical: true,
+        differs: false,
+        faults: Vec::new(),
+        databases: BTreeMap::new(),
+        archive_key_fingerprint: None,
+    };
     for node in &nodes {
         let id: u64 = node.id.parse().context("a node in /nodes has no valid id")?;
         match fetch_result(client, id, index, deadline) {
@@ -199,6 +209,9 @@ fn print(report: &Report) {
                 entry["pages"]
             );
         }
+    }
+    if let Some(fingerprint) = &report.archive_key_fingerprint {
+        println!("{}", super::archive_key::describe(fingerprint));
     }
     for fault in &report.faults {
         println!("FAULT {fault}");

@@ -2,7 +2,8 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests")]
 
 use crate::archive_history::write;
-use crate::encryption::{Site, new_key, restart, start, wait_finding};
+use crate::encryption::{Site, new_key, restart, start, verdict, wait_finding, with_keys};
+use quire_tests::admin::quire;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use serde_json::Value;
 
@@ -50,4 +51,77 @@ fn a_flag_that_changes_while_all_nodes_are_stopped_marks_the_former_archive() {
     test.wait("the mark", || manifest(&former)["successor"] == plain_url(&next));
     assert_eq!(manifest(&next)["successor"], Value::Null);
     assert_eq!(former.restored_rows(&plain_url(&former), "").unwrap(), "1");
+}
+
+/// A new key, and the fingerprint that `quire archive-key` prints for it.
+fn key_and_fingerprint() -> (String, String) {
+    let output = quire(&["archive-key"]);
+    let [line, note] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+    let fingerprint = note.split_once("fingerprint ").unwrap().1.split_once(',').unwrap().0;
+    assert_eq!(fingerprint.len(), 16, "{note}");
+    (line.trim_end().split_once('=').unwrap().1.to_owned(), fingerprint.to_owned())
+}
+
+/// Switches by `quire config set`, and returns its warnings.
+fn switch_to(test: &TestCluster, site: &Site) -> String {
+    let output = quire(&["config", "set", "archive", &site.url(), "--http-addr", &test.node(1).http]);
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stderr).unwrap()
+}
+
+/// Asserts that all nodes, `quire status`, and `quire verify` with these keys name this fingerprint.
+fn assert_named(test: &TestCluster, keys: &str, fingerprint: &str) {
+    let is_named = |value: &Value| value.as_str().is_some_and(|all| all.starts_with(fingerprint));
+    for node in &test.cluster.nodes {
+        test.wait("the fingerprint", || is_named(&node.store()["archive"]["key_fingerprint"]));
+    }
+    let run = |words: &[&str]| with_keys(keys, &[words, &["--http-addr", &test.node(1).http]].concat());
+    let line = format!("the archive's key has the fingerprint {fingerprint}\n");
+    test.wait("the status to name it", || run(&["status"]).is_ok_and(|status| status.contains(&line)));
+    let verified = run(&["verify", "--archive"]).unwrap();
+    assert!(verified.contains(&line), "{verified}");
+    let report: Value = serde_json::from_str(&run(&["verify", "--archive", "--json"]).unwrap()).unwrap();
+    assert!(is_named(&report["archive_key_fingerprint"]), "{report}");
+}
+
+#[test]
+fn the_fingerprint_is_that_of_the_archives_key_and_not_of_the_first() {
+    let (site, (key, fingerprint)) = (Site::new(), key_and_fingerprint());
+    let mut test = start(2, &key, &["--archive", &site.url()]);
+    site.wait_recorded(&test, write(&test, "main", 1));
+    let keys = format!("{},{key}", new_key());
+    (1..=2).for_each(|node| restart(&mut test, node, &keys));
+    assert_named(&test, &keys, &fingerprint);
+}
+
+/// Regression: every step of a rotation succeeded, and the leaked key opened the new archive.
+#[test]
+fn a_rotation_that_keeps_the_old_key_says_so() {
+    let [first, by_config, by_flag, rotated] = [(); 4].map(|()| Site::new());
+    let [(old, old_fingerprint), (new, new_fingerprint)] = [(); 2].map(|()| key_and_fingerprint());
+    let wrong_order = format!("{old},{new}");
+    let mut test = start(1, &wrong_order, &["--archive", &first.url()]);
+    first.wait_recorded(&test, write(&test, "main", 1));
+    let kept = |former: &Site| {
+        format!("the same key as the former one, {} (fingerprint {old_fingerprint})", former.url())
+    };
+
+    let warnings = switch_to(&test, &by_config);
+    assert!(warnings.contains(&kept(&first)), "{warnings}");
+    wait_finding(&test, "archive-key-kept", &kept(&first));
+    let last_check = with_keys(&new, &["verify", "--archive", "--http-addr", &test.node(1).http]);
+    assert!(last_check.unwrap_err().contains(&old_fingerprint));
+
+    restart_with_archive(&mut test, 1, &wrong_order, &by_flag.url());
+    test.wait("the warning", || test.node(1).log().contains(&kept(&by_config)));
+    wait_finding(&test, "archive-key-kept", &old_fingerprint);
+    test.wait("a healthy status", || verdict(&test)["level"] == "ok");
+
+    restart(&mut test, 1, &format!("{new},{old}"));
+    by_flag.wait_recorded(&test, write(&test, "main", 2));
+    let warnings = switch_to(&test, &rotated);
+    assert!(warnings.contains(&new_fingerprint) && !warnings.contains("warning"), "{warnings}");
+    test.wait("the mark", || manifest(&by_flag)["successor"] == rotated.url());
+    assert_named(&test, &new, &new_fingerprint);
+    assert!(!verdict(&test).to_string().contains("archive-key-kept"));
 }

@@ -30,7 +30,8 @@ pub enum KeyError {
     Malformed(usize),
     /// The archive needs the key with this fingerprint.
     #[error(
-        "{KEY_VARIABLE} lacks the key that the archive is encrypted with (fingerprint {0:.16}): add that key"
+        "{KEY_VARIABLE} lacks the key that the archive is encrypted with (fingerprint {}): add that key",
+        abbreviate(.0)
     )]
     Wrong(String),
     /// The URL lacks the prefix.
@@ -115,6 +116,11 @@ impl ArchiveKeys {
         let found = self.iter().find(|key| key.fingerprint() == fingerprint);
         found.ok_or_else(|| KeyError::Wrong(fingerprint.escape_debug().to_string()))
     }
+}
+
+/// The beginning of a fingerprint, as messages show it.
+pub fn abbreviate(fingerprint: &str) -> String {
+    format!("{fingerprint:.16}")
 }
 
 /// Generates a key, and returns its secret text.

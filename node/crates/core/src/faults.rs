@@ -263,6 +263,8 @@ causes! {
     OpenApi: Protection, Ok;
     /// A node has a key, and a plain archive. The rolling restart that turns encryption on must not stall on this.
     ArchiveKeyUnused: Protection, Ok;
+    /// A new archive has the key of the former one. That is right after a move, and wrong after a leak.
+    ArchiveKeyKept: Protection, Ok;
 
     /// The members run different versions, or one is too old to report its state.
     MixedVersions: Version, Warning;

@@ -43,6 +43,12 @@ impl Keyring {
 }
 
 impl Archive {
+    /// The fingerprint of an encrypted archive's key, once this handle has read or written the manifest.
+    pub fn key_fingerprint(&self) -> Option<String> {
+        let chosen = lock(&self.keyring.as_ref()?.chosen);
+        chosen.as_ref().map(|key| key.fingerprint().to_owned())
+    }
+
     /// Fails if the URL demands encryption, and there is no valid key.
     pub(super) fn check_has_keys(&self) -> Result<(), KeyError> {
         self.keyring.as_ref().map_or(Ok(()), |keyring| keyring.keys().map(drop))

@@ -1,12 +1,15 @@
-//! Marks the archives that the cluster has left as out of date, so that no empty node restores one of them.
+//! Marks the archives that the cluster has left as out of date, so that no empty node restores one of them,
+//! and reports if the next archive has the same key, as after a rotation that went wrong.
 //!
 //! Every node does that for each change of the setting in the log. The archive in effect on a node would show too few
 //! of them: a node that starts with a changed flag never has the former archive in effect.
 
 use super::{lineage, open_archive};
 use crate::cluster::read_index;
+use crate::node::archived::{ROTATE_KEY, describe_kept_key};
 use crate::node::{Node, confirmed};
 use quire_node_archive::ArchiveError;
+use quire_node_archive::store::Archive;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,27 +38,39 @@ pub(super) async fn run(node: &Arc<Node>) {
             task.abort();
         }
         if let Some(former) = std::mem::replace(&mut current, next) {
-            superseding.insert(former.clone(), tokio::spawn(supersede(node.clone(), former)));
+            superseding.insert(former.clone(), tokio::spawn(retire(node.clone(), former)));
         }
     }
 }
 
-/// Marks a former archive as out of date, as soon as it is reachable.
-async fn supersede(node: Arc<Node>, url: String) {
+async fn retire(node: Arc<Node>, url: String) {
+    let Some(fingerprint) = supersede(&node, &url).await else { return };
+    node.archive().wait_same_key(&url, &fingerprint).await;
+    warn!("{}. {ROTATE_KEY}", describe_kept_key(&url, &fingerprint));
+    node.archive().update(|status| status.same_key_as = Some(url));
+}
+
+/// Marks a former archive as out of date, as soon as it is reachable. Returns the fingerprint of its key, if it has one.
+async fn supersede(node: &Arc<Node>, url: &str) -> Option<String> {
     loop {
         // A node that replays the log passes through outdated settings, so it must catch up before each attempt.
-        let Ok(index) = confirmed::newest(&node, read_index, Instant::now() + CATCH_UP_TIMEOUT).await else {
+        let Ok(index) = confirmed::newest(node, read_index, Instant::now() + CATCH_UP_TIMEOUT).await else {
             sleep(CATCH_UP_TIMEOUT).await;
             continue;
         };
         node.wait_dispatched(index).await;
-        let Some(successor) = lineage::successor(&node, &url) else { return };
+        let successor = lineage::successor(node, url)?;
         let marked = async {
-            let archive = open_archive(&node, &url, false).await?;
-            lineage::supersede(&node, &archive, &successor).await
+            let archive = open_archive(node, url, false).await?;
+            match lineage::supersede(node, &archive, &successor).await {
+                // After a rotation, a node without the old key may replay the switch.
+                Err(ArchiveError::Key(_)) if is_marked(&archive).await? => Ok(None),
+                done => done.map(|()| archive.key_fingerprint()),
+            }
         };
         match marked.await {
-            Ok(()) | Err(ArchiveError::DirectoryMissing(_)) => return,
+            Ok(fingerprint) => return fingerprint,
+            Err(ArchiveError::DirectoryMissing(_)) => return None,
             // The leader's last write, or another member's mark, came in between.
             Err(ArchiveError::ManifestChanged) => {
                 sleep(CONFLICT_BACKOFF).await;
@@ -67,4 +82,8 @@ async fn supersede(node: Arc<Node>, url: String) {
         }
         sleep(FAILURE_BACKOFF).await;
     }
+}
+
+async fn is_marked(archive: &Archive) -> Result<bool, ArchiveError> {
+    Ok(archive.manifest_without_key().await?.is_some_and(|manifest| manifest.successor.is_some()))
 }

@@ -10,7 +10,7 @@
 //! | `queue`, `upload`, `snapshot` | schedule, encode and upload transactions and snapshots |
 //! | `maintenance` | writes the manifest, and runs surveys and compaction |
 //! | `lineage` | verifies that the archive has this cluster's history |
-//! | `former` | marks the archives that the cluster has left as out of date |
+//! | `former` | marks the archives that the cluster has left as out of date, and compares their keys |
 //! | `inspect` | reads what earlier leaders have archived of each database |
 //! | `bootstrap` | starts a new cluster from the archive |
 //! | `settings` | selects the settings that are archived and restored |
@@ -36,7 +36,7 @@ use crate::node::Node;
 use crate::node::archived::ShutdownPhase;
 use bytes::Bytes;
 use inspect::UnreadableFile;
-use monitor::{await_successor, record_manifest};
+use monitor::{await_successor, record_key, record_manifest};
 use queue::{FinishedUpload, PendingUpload, Restart};
 use quire_node_archive::ArchiveError;
 use quire_node_archive::compaction::survey::Survey;
@@ -347,6 +347,7 @@ impl<'a> Uploader<'a> {
                     known.filter(|it| has_commits(it.id)).map(|it| (it.id.0, it.name)).collect();
                 let manifest = uploader.build_manifest();
                 archive.create_manifest(&manifest).await?;
+                record_key(node, archive);
                 uploader.written = Some(manifest);
                 if node.archive().record_new_archive() && !has_entire_log {
                     warn!("the archive is gone; starting a new one from snapshots of the current databases");
@@ -357,6 +358,7 @@ impl<'a> Uploader<'a> {
                 }
             }
             Some(manifest) => {
+                record_key(node, archive);
                 let mut unreadable = lineage::verify(node, archive, &manifest).await?;
                 // The claim removes this mark, and a deposed leader may not know that the setting has changed.
                 if manifest.successor.is_some() && !uploader.confirm_archive_setting().await {

@@ -7,7 +7,7 @@ use crate::cluster::handover;
 use crate::node::Node;
 use crate::node::archived::ShutdownPhase;
 use quire_node_archive::ArchiveError;
-use quire_node_archive::store::{ArchiveManifest, MANIFEST_REFRESH_INTERVAL};
+use quire_node_archive::store::{Archive, ArchiveManifest, MANIFEST_REFRESH_INTERVAL};
 use quire_node_core::uncertain::{UncertainPeriod, Uncertainty};
 use quire_raft::ServerState;
 use std::sync::Arc;
@@ -67,6 +67,11 @@ pub(super) fn record_manifest(node: &Node, manifest: Option<&ArchiveManifest>) -
     } else {
         Err(ArchiveError::ManifestMissing)
     }
+}
+
+/// Records the key that the manifest names, after it was read or created through this handle.
+pub(super) fn record_key(node: &Node, archive: &Archive) {
+    node.archive().update(|status| status.key_fingerprint = archive.key_fingerprint());
 }
 
 /// Compares the last manifest with the heads of the databases.

@@ -1,7 +1,7 @@
 //! The task that every node with an archive runs. It uploads while the node leads, and otherwise reads the
 //! manifest, so that `monitor.rs` can compare it with the log.
 
-use super::monitor::{oldest_missing_time, record_failure, record_manifest};
+use super::monitor::{oldest_missing_time, record_failure, record_key, record_manifest};
 use super::{MANIFEST_INTERVAL, former, interval, is_uploader, lineage, monitor, open_archive, run_uploader};
 use crate::cluster::{self, PeerRequest, PeerResponse};
 use crate::node::Node;
@@ -228,6 +228,7 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
 async fn read_manifest(node: &Node, archive: &Archive) -> Result<(), ArchiveError> {
     let began = Instant::now().into_std();
     let manifest = archive.manifest().await?;
+    record_key(node, archive);
     manifest.iter().try_for_each(|manifest| lineage::check_manifest(node, manifest))?;
     record_manifest(node, manifest.as_ref())?;
     let index = manifest.as_ref().map(|manifest| manifest.index);

@@ -20,6 +20,7 @@ use quire_node_apps::record::AppRecords;
 use quire_node_apps::{AppStatus, printable, statuses};
 use quire_node_core::witness::WitnessStatus;
 use quire_node_engine::cluster::report::MemberReport;
+use quire_node_engine::node::archived::{ROTATE_KEY, describe_kept_key};
 use quire_node_engine::node::names::Profile;
 use quire_node_util::text::abridge;
 use quire_raft::NodeId;
@@ -184,6 +185,7 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVer
     check_checksums(members, &mut findings);
     apps.iter().for_each(|app| apps::check(app, members, &mut findings));
     check_archive(members, &mut findings);
+    findings.extend(reports(members).find_map(|(_, report)| kept_key(report)));
     let has_witness = witness::check_ready(view, members, &mut findings);
     check_profiles(members, &mut findings);
     findings.extend(open_api(view, members));
@@ -472,6 +474,12 @@ fn check_archive(members: &[Member], findings: &mut Vec<Finding>) {
         let advice = "Until that ends, new commits may be on the nodes' disks only";
         findings.push(Finding::new(FaultCause::ArchiveFailing, &message).advise(advice));
     }
+}
+
+fn kept_key(report: &MemberReport) -> Option<Finding> {
+    let archive = report.archive.as_ref()?;
+    let kept = describe_kept_key(archive.same_key_as.as_ref()?, archive.key_fingerprint.as_ref()?);
+    Some(Finding::new(FaultCause::ArchiveKeyKept, &format!("warning: {kept}")).advise(ROTATE_KEY))
 }
 
 fn check_profiles(members: &[Member], findings: &mut Vec<Finding>) {

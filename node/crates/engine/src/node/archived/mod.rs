@@ -4,7 +4,7 @@
 
 mod status;
 
-pub use status::{ArchiveStatus, LeaderReport};
+pub use status::{ArchiveStatus, LeaderReport, ROTATE_KEY, describe_kept_key};
 
 use super::faults::NodeFault;
 use crate::runtime::clock;
@@ -295,6 +295,15 @@ impl ArchiveState {
         let mut status = self.status.subscribe();
         let waited = status.wait_for(|status| status.as_ref().is_some_and(&is_met));
         tokio::time::timeout(timeout, waited).await.is_ok_and(|waited| waited.is_ok())
+    }
+
+    /// Waits until an archive other than `former_url` is in effect, and is known to have the key with this fingerprint.
+    pub(crate) async fn wait_same_key(&self, former_url: &str, fingerprint: &str) {
+        let has_key = |status: &ArchiveStatus| {
+            status.url != former_url && status.key_fingerprint.as_deref() == Some(fingerprint)
+        };
+        // This can't fail, as `self` keeps the sender alive.
+        let _ = self.status.subscribe().wait_for(|status| status.as_ref().is_some_and(has_key)).await;
     }
 
     /// Tests whether this node can write the archive. Returns the last entry in the archive's record.

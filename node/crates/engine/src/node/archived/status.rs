@@ -2,6 +2,7 @@
 
 use crate::node::faults::NodeFault;
 use crate::runtime::clock::{self, rfc3339, unix_millis};
+use quire_node_archive::key::abbreviate;
 use quire_node_core::faults::FaultCause;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -14,12 +15,28 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long the delay of the last upload is shown.
 const DELAY_REPORT_WINDOW: Duration = Duration::from_secs(60);
 
+/// The remedy if a new archive has the key of the former one.
+pub const ROTATE_KEY: &str = "To replace that key, put a new one first in QUIRE_ARCHIVE_KEY on all nodes, restart \
+                              them, and switch to yet another archive";
+
+/// The warning that a new archive has the key of the former one.
+pub fn describe_kept_key(former_url: &str, fingerprint: &str) -> String {
+    format!(
+        "the archive has the same key as the former one, {former_url} (fingerprint {})",
+        abbreviate(fingerprint)
+    )
+}
+
 /// The state of the archive.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct ArchiveStatus {
     /// The archive's URL.
     pub url: String,
+    /// The fingerprint of an encrypted archive's key, once this node has read or written the archive's record.
+    pub key_fingerprint: Option<String>,
+    /// The URL of a former archive that has the same key, if this process has seen the cluster leave it.
+    pub same_key_as: Option<String>,
     /// Whether this node is the one that uploads.
     pub uploads: bool,
     /// The archive has everything up to this entry.
