@@ -125,3 +125,28 @@ fn a_rotation_that_keeps_the_old_key_says_so() {
     assert_named(&test, &new, &new_fingerprint);
     assert!(!verdict(&test).to_string().contains("archive-key-kept"));
 }
+
+/// Regression: the status was healthy, and had only a hint.
+#[test]
+fn a_plain_archive_degrades_a_copy_of_an_encrypted_one_until_it_is_accepted() {
+    let (original, plain, encrypted, key) = (Site::new(), Site::new(), Site::new(), new_key());
+    let mut test = start(1, &key, &["--archive", &original.url()]);
+    original.wait_recorded(&test, write(&test, "main", 1));
+    test.stop(1);
+    let mut copy = start(1, &key, &["--restore-from", &original.url(), "--archive", &plain_url(&plain)]);
+    let address = copy.node(1).http.clone();
+    let run = |words: &[&str]| quire(&[words, &["--http-addr", &address]].concat()).status.code();
+    plain.wait_recorded(&copy, write(&copy, "main", 2));
+    wait_finding(&copy, "archive-unencrypted", "`quire config set expect-encryption off`");
+    assert_eq!(run(&["status"]), Some(3));
+
+    // The node needs neither the flag nor the key any more.
+    restart_with_archive(&mut copy, 1, "", &plain_url(&plain));
+    copy.wait("the fault", || run(&["status"]) == Some(3));
+    for (value, code) in [("off", 0), ("on", 3)] {
+        assert_eq!(run(&["config", "set", "expect-encryption", value]), Some(0));
+        copy.wait("the status to follow", || run(&["status"]) == Some(code));
+    }
+    restart_with_archive(&mut copy, 1, &key, &encrypted.url());
+    copy.wait("a healthy status", || verdict(&copy)["level"] == "ok");
+}

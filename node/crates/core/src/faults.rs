@@ -244,6 +244,8 @@ causes! {
     ArchiveDamaged: Archive, Degraded;
     /// The archive's files can't be listed, so missing ones would go unnoticed.
     ArchiveUnlisted: Archive, Degraded;
+    /// The archive is plain, although the setting `expect-encryption` is on.
+    ArchiveUnencrypted: Archive, Degraded;
     /// The store refuses to return the archive's oldest file.
     HistoryUnreadable: Archive, Warning;
     /// The leader hasn't read the archive yet.

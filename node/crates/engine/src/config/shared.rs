@@ -1,5 +1,5 @@
 //! The settings that all nodes of a cluster share: their keys, and what their values mean. The log has them as
-//! text ([`quire_node_core::settings`]), and each but `voters` has a flag of the same name.
+//! text ([`quire_node_core::settings`]), and each but `expect-encryption` and `voters` has a flag of the same name.
 
 use super::args::NodeArgs;
 use super::leader::LeaderPolicy;
@@ -14,6 +14,9 @@ use url::Url;
 
 /// The key of the setting that closes the HTTP API.
 pub const LOCAL_AUTH: &str = "local-auth";
+
+/// The key of the setting with which a plain archive is a fault. A copy of an encrypted archive starts with it.
+pub const EXPECT_ENCRYPTION: &str = "expect-encryption";
 
 /// The warning for `archive-keep-days 0`, which means "no limit" in many other programs.
 pub const ZERO_RETENTION: &str = "archive-keep-days 0 deletes the archive's history as soon as possible. To \
@@ -79,6 +82,15 @@ const SETTINGS: &[Setting] = &[
         parse: |settings, RawValue { flag, text }| {
             quire_node_util::name::check(text).map_err(|why| bad(flag, format!("{text:?}: {why}")))?;
             settings.default_db = Some(text.to_owned());
+            Ok(())
+        },
+    },
+    Setting {
+        flag: EXPECT_ENCRYPTION,
+        default: "off",
+        from_args: |_| None,
+        parse: |settings, value| {
+            settings.expect_encryption = value.switch()?;
             Ok(())
         },
     },
@@ -202,6 +214,8 @@ pub struct SharedSettings {
     pub changes: Vec<String>,
     /// The database of commands without `--db`.
     pub default_db: Option<String>,
+    /// Whether a plain archive is a fault.
+    pub(crate) expect_encryption: bool,
     pub(crate) leader: LeaderPolicy,
     pub(crate) lease_timeout: Option<Duration>,
     /// Whether connections pipeline their commits unless they opt out.
@@ -294,7 +308,7 @@ mod tests {
         ];
         assert!(
             keys()
-                .filter(|key| ![VOTERS, LOCAL_AUTH, "witness"].contains(key))
+                .filter(|key| ![VOTERS, EXPECT_ENCRYPTION, LOCAL_AUTH, "witness"].contains(key))
                 .eq(examples.map(|(key, _)| key))
         );
         let line =

@@ -268,7 +268,7 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
 
     let next_span = (last.max(old.index) / EPOCH_SPAN + 1).saturating_mul(EPOCH_SPAN);
     let id = epoch_id().map_err(|error| ArchiveError::Node(error.to_string()))?;
-    let settings = settings::restored(node, &old, takes_over);
+    let settings = settings::restored(node, url, &old, takes_over);
     if !takes_over {
         let position = LogPosition { term: 0, leader: node.id(), index: next_span };
         let databases = restore_all(node, &archive, &old, position).await?;

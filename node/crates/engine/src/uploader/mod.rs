@@ -11,6 +11,7 @@
 //! | `maintenance` | writes the manifest, and runs surveys and compaction |
 //! | `lineage` | verifies that the archive has this cluster's history |
 //! | `former` | marks the archives that the cluster has left as out of date, and compares their keys |
+//! | `unencrypted` | reports a plain archive where an encrypted one is expected |
 //! | `inspect` | reads what earlier leaders have archived of each database |
 //! | `bootstrap` | starts a new cluster from the archive |
 //! | `settings` | selects the settings that are archived and restored |
@@ -30,6 +31,7 @@ mod settings;
 pub mod shutdown;
 mod snapshot;
 pub mod task;
+mod unencrypted;
 mod upload;
 
 use crate::node::Node;

@@ -1,9 +1,10 @@
 //! The cluster's settings in the archive, and those that a restored cluster starts with.
 
-use crate::config::shared::check_key;
+use crate::config::shared::{EXPECT_ENCRYPTION, check_key};
 use crate::node::Node;
 use quire_node_apps::record::AppRecord;
 use quire_node_archive::store::ArchiveManifest;
+use quire_node_archive::url::is_encrypted;
 use quire_node_core::settings::APP_KEY_PREFIX;
 use quire_node_core::settings::ClusterSettings;
 use quire_node_core::voters::VOTERS;
@@ -26,10 +27,18 @@ pub(super) fn archived(cluster: &ClusterSettings) -> BTreeMap<String, String> {
 }
 
 /// The archived settings, unless this node has their flags. A copy, which doesn't take the archive over, expects no app
-/// and no witness.
-pub(super) fn restored(node: &Node, manifest: &ArchiveManifest, takes_over: bool) -> ClusterSettings {
+/// and no witness. If the archive at `url` is encrypted, the copy expects its own to be.
+pub(super) fn restored(
+    node: &Node,
+    url: &str,
+    manifest: &ArchiveManifest,
+    takes_over: bool,
+) -> ClusterSettings {
     let (mut settings, flags) = (manifest.cluster_settings(), node.settings().values());
     settings.values.retain(|key, _| takes_over || !key.starts_with(APP_KEY_PREFIX) && key != WITNESS);
+    if !takes_over && is_encrypted(url) {
+        settings.values.insert(EXPECT_ENCRYPTION.into(), Some("on".into()));
+    }
     for (key, flag) in flags {
         settings.values.entry(key).and_modify(|value| *value = Some(flag));
     }

@@ -2,15 +2,15 @@
 //! manifest, so that `monitor.rs` can compare it with the log.
 
 use super::monitor::{oldest_missing_time, record_failure, record_key, record_manifest};
-use super::{MANIFEST_INTERVAL, former, interval, is_uploader, lineage, monitor, open_archive, run_uploader};
+use super::{
+    MANIFEST_INTERVAL, former, interval, is_uploader, lineage, monitor, open_archive, run_uploader,
+    unencrypted,
+};
 use crate::cluster::{self, PeerRequest, PeerResponse};
 use crate::node::Node;
 use crate::node::archived::{ArchiveStatus, FinalUploadError, LeaderReport, ShutdownPhase};
 use quire_node_archive::ArchiveError;
-use quire_node_archive::key::{ArchiveKeys, KeyError};
 use quire_node_archive::store::{Archive, MANIFEST_REFRESH_INTERVAL, abort_unfinished};
-use quire_node_archive::url::is_encrypted;
-use quire_node_core::faults::FaultCause;
 use quire_raft::{NodeId, ServerState};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,14 +25,12 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often abandoned uploads are removed.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(300);
 
-const KEY_UNUSED: &str = "warning: it has QUIRE_ARCHIVE_KEY, but the archive is not encrypted. Begin a new one with \
-                          `quire config set archive age+URL`";
-
 /// Maintains the archive that the cluster's settings name, and follows changes of that setting, until the node stops.
 pub async fn run(node: Arc<Node>) {
     tokio::select! {
         biased;
         () = former::run(&node) => {}
+        () = unencrypted::run(&node) => {}
         () = follow_setting(&node) => {}
     }
 }
@@ -41,9 +39,6 @@ async fn follow_setting(node: &Arc<Node>) {
     let mut settings = node.settings().watch();
     loop {
         let url = node.archive().url();
-        let is_key_unused = url.as_deref().is_some_and(|url| !is_encrypted(url))
-            && !matches!(ArchiveKeys::from_env(), Err(KeyError::Missing));
-        node.set_fault(FaultCause::ArchiveKeyUnused, is_key_unused.then(|| KEY_UNUSED.to_owned()));
         let switched = async {
             let switched = settings.wait_for(|shared| shared.archive != url).await;
             switched.map(|shared| shared.archive.clone())
