@@ -6,6 +6,8 @@ use quire_node_archive::key::{ArchiveKeys, KEY_VARIABLE, abbreviate, generate};
 use quire_node_archive::url::is_encrypted;
 use quire_node_engine::node::archived::{ArchiveStatus, ROTATE_KEY, describe_kept_key};
 use serde::Deserialize as _;
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
 use std::process::ExitCode;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -18,7 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub fn run() -> anyhow::Result<ExitCode> {
     let key = generate();
     let fingerprint = abbreviate(ArchiveKeys::parse(&key)?.first().fingerprint());
-    println!("{KEY_VARIABLE}={key}");
+    let separator = if has_unfinished_line() { "\n" } else { "" };
+    println!("{separator}{KEY_VARIABLE}={key}");
     eprintln!(
         "This key has the fingerprint {fingerprint}, which `quire status` shows once the archive has this key."
     );
@@ -26,6 +29,20 @@ pub fn run() -> anyhow::Result<ExitCode> {
         "Keep a copy of this key outside the cluster and its bucket: without it, nobody can restore the archive."
     );
     Ok(ExitCode::SUCCESS)
+}
+
+/// Whether the standard output is a file whose last line may lack its newline.
+fn has_unfinished_line() -> bool {
+    // The shell opens the file only for writing, so it must be opened again.
+    const STDOUT: &str = "/proc/self/fd/1";
+    let Ok(output) = std::fs::metadata(STDOUT) else { return false };
+    if !output.is_file() || output.len() == 0 {
+        return false;
+    }
+    let mut last = [0];
+    let read = File::open(STDOUT).and_then(|file| file.read_exact_at(&mut last, output.len() - 1));
+    // In a file that can't be read, an empty line does less harm than a joined one.
+    read.is_err() || last != *b"\n"
 }
 
 /// The line that names an archive's key.

@@ -155,6 +155,36 @@ fn a_cluster_that_lost_all_disks_returns_only_with_the_key() {
     assert_eq!(site.restored_rows(&site.url(), &key).unwrap(), "1,3,4,5");
 }
 
+/// Regression: the key became part of the value of the file's last variable.
+#[test]
+fn a_new_key_gets_a_line_of_its_own() {
+    let dir = tempfile::tempdir().unwrap();
+    let append = r#"quire archive-key >>node.env; . ./node.env"#;
+    for (before, commands, after) in [
+        ("", append, ""),
+        ("A=1\n", append, "A=1\n"),
+        ("A=1", append, "A=1\n"),
+        (
+            "",
+            r#"env "$(quire archive-key)" printenv QUIRE_ARCHIVE_KEY | sed s/^/QUIRE_ARCHIVE_KEY=/ >node.env"#,
+            "",
+        ),
+        ("", r#"export $(quire archive-key); env | grep ^QUIRE_ARCHIVE_KEY= >node.env"#, ""),
+        ("", r#"eval "$(quire archive-key)"; echo "QUIRE_ARCHIVE_KEY=$QUIRE_ARCHIVE_KEY" >node.env"#, ""),
+    ] {
+        let file = dir.path().join("node.env");
+        std::fs::write(&file, before).unwrap();
+        let mut shell = Command::new("sh");
+        shell.args(["-ec", &format!(r#"quire() {{ "$0" "$@"; }}; {commands}"#)]).arg(&programs().quire);
+        let output = shell.env_remove(KEY_VARIABLE).current_dir(dir.path()).output().unwrap();
+        assert!(output.status.success(), "{commands}: {output:?}");
+        let content = std::fs::read_to_string(&file).unwrap();
+        let (others, key) = content.split_once("QUIRE_ARCHIVE_KEY=").unwrap();
+        assert_eq!(others, after, "{commands}");
+        assert!(ArchiveKeys::parse(key).is_ok(), "{commands}");
+    }
+}
+
 #[test]
 fn a_new_cluster_without_a_key_uploads_nothing() {
     let site = Site::new();
