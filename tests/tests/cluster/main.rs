@@ -8,6 +8,7 @@ mod archive_health;
 mod archive_history;
 mod archive_switch;
 mod auth;
+mod aws_credentials;
 mod backup;
 mod behaviour;
 mod bench;

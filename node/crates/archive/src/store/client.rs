@@ -20,6 +20,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// signature, which expires.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(70);
 const MAX_RETRIES: usize = 5;
+const METADATA_DISABLED: &str = "AWS_EC2_METADATA_DISABLED";
 
 /// How Litestream names level folders and stores a file's timestamp in each kind of store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +65,10 @@ impl StoreClient {
             ObjectStoreScheme::AmazonS3 => {
                 // Files are deleted one by one, as not all stores support bulk deletes.
                 let builder = AmazonS3Builder::from_env().with_url(url).with_retry(retry);
-                let builder = builder.with_disable_bulk_delete(true);
+                let mut builder = builder.with_disable_bulk_delete(true);
+                if is_metadata_disabled() && uses_instance_role(&builder) {
+                    builder = builder.with_credentials(Arc::new(MetadataDisabled));
+                }
                 let connect = |headers: HeaderMap| {
                     StoreClient::new(Dialect::S3, |options| {
                         let options = from_env("AWS_", options);
@@ -160,6 +164,41 @@ fn with_unit(key: ClientConfigKey, value: String) -> String {
     }
 }
 
+/// Whether the environment forbids requests to EC2's instance metadata service. `object_store` ignores that variable.
+fn is_metadata_disabled() -> bool {
+    std::env::var(METADATA_DISABLED).is_ok_and(|value| value.eq_ignore_ascii_case("true"))
+}
+
+/// Whether the builder would ask the instance metadata service, as it has none of the sources that it prefers.
+fn uses_instance_role(builder: &AmazonS3Builder) -> bool {
+    use AmazonS3ConfigKey::*;
+    let has = |key| builder.get_config_value(&key).is_some();
+    let has_key = has(AccessKeyId) || has(SecretAccessKey);
+    let has_web_identity = has(WebIdentityTokenFile) && has(RoleArn);
+    let has_task_role = has(ContainerCredentialsRelativeUri);
+    let has_pod_identity = has(ContainerCredentialsFullUri) && has(ContainerAuthorizationTokenFile);
+    !(has_key || has_web_identity || has_task_role || has_pod_identity)
+}
+
+type CredentialFuture<'a> = Pin<Box<dyn Future<Output = Result<Arc<AwsCredential>>> + Send + 'a>>;
+
+/// Takes the place of the instance metadata service, and fails at once.
+#[derive(Debug)]
+struct MetadataDisabled;
+
+impl CredentialProvider for MetadataDisabled {
+    type Credential = AwsCredential;
+
+    fn get_credential<'a, 'b>(&'a self) -> CredentialFuture<'b>
+    where
+        'a: 'b,
+        Self: 'b,
+    {
+        let source = format!("{METADATA_DISABLED} forbids asking for this machine's role").into();
+        Box::pin(async { Err(Error::Generic { store: "S3", source }) })
+    }
+}
+
 /// Adds advice to the error for missing credentials.
 #[derive(Debug)]
 struct CredentialsWithAdvice(AwsCredentialProvider);
@@ -167,9 +206,7 @@ struct CredentialsWithAdvice(AwsCredentialProvider);
 impl CredentialProvider for CredentialsWithAdvice {
     type Credential = AwsCredential;
 
-    fn get_credential<'a, 'b>(
-        &'a self,
-    ) -> Pin<Box<dyn Future<Output = Result<Arc<AwsCredential>>> + Send + 'b>>
+    fn get_credential<'a, 'b>(&'a self) -> CredentialFuture<'b>
     where
         'a: 'b,
         Self: 'b,
@@ -191,28 +228,41 @@ impl CredentialProvider for CredentialsWithAdvice {
 mod tests {
     use super::*;
 
-    #[derive(Debug)]
-    struct NoCredentials;
-
-    impl CredentialProvider for NoCredentials {
-        type Credential = AwsCredential;
-
-        fn get_credential<'a, 'b>(
-            &'a self,
-        ) -> Pin<Box<dyn Future<Output = Result<Arc<AwsCredential>>> + Send + 'b>>
-        where
-            'a: 'b,
-            Self: 'b,
-        {
-            Box::pin(async { Err(Error::NotSupported { source: "no role".into() }) })
-        }
-    }
-
     #[tokio::test]
     async fn missing_credentials_are_explained() {
         let why =
-            CredentialsWithAdvice(Arc::new(NoCredentials)).get_credential().await.unwrap_err().to_string();
-        assert!(why.contains("AWS_PROFILE") && why.contains("AWS_ACCESS_KEY_ID") && why.contains("no role"));
+            CredentialsWithAdvice(Arc::new(MetadataDisabled)).get_credential().await.unwrap_err().to_string();
+        assert!(
+            why.contains("AWS_PROFILE")
+                && why.contains("AWS_ACCESS_KEY_ID")
+                && why.contains(METADATA_DISABLED)
+        );
+    }
+
+    /// Compares with the provider that the builder chooses. Building sends no request.
+    #[test]
+    fn the_instance_role_is_recognized_among_all_sources() {
+        use AmazonS3ConfigKey::*;
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let keys = [
+            AccessKeyId,
+            SecretAccessKey,
+            WebIdentityTokenFile,
+            RoleArn,
+            ContainerCredentialsRelativeUri,
+            ContainerCredentialsFullUri,
+            ContainerAuthorizationTokenFile,
+        ];
+        for subset in 0..1 << keys.len() {
+            let options = ClientOptions::new().with_no_system_certificates(true);
+            let mut builder = AmazonS3Builder::new().with_bucket_name("bucket").with_client_options(options);
+            for (_, key) in keys.iter().enumerate().filter(|(bit, _)| subset >> bit & 1 == 1) {
+                builder = builder.with_config(*key, "dummy");
+            }
+            let provider = builder.clone().build().map(|store| format!("{:?}", store.credentials()));
+            let is_chosen = provider.is_ok_and(|provider| provider.contains("InstanceCredentialProvider"));
+            assert_eq!(uses_instance_role(&builder), is_chosen, "{subset:07b}");
+        }
     }
 
     #[test]
