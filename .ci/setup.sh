@@ -6,6 +6,8 @@ exec </dev/null
 unset SEED SIM_FROM CASES
 # This one has the tests encrypt their archives.
 unset QUIRE_ARCHIVE_KEY
+# A node that inherits an s3:// URL without credentials must not ask the machine's metadata service.
+export AWS_EC2_METADATA_DISABLED=true
 # On a developer's machine, the checks share the incremental build.
 if [[ -n ${CI-} ]]; then export CARGO_INCREMENTAL=0; else export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-1}; fi
 export CI=true CARGO_TERM_COLOR=never RUST_BACKTRACE=1

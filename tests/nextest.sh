@@ -7,7 +7,7 @@ venv=$(realpath -m target/venv)
 PATH=$venv/bin:$PATH
 
 cargo build --workspace
-export QUIRE_TEST_BUILT=1
+export QUIRE_TEST_BUILT=1 AWS_EC2_METADATA_DISABLED=true
 # Most tests wait for processes, so more run at once than there are processors. Too many slow each other down: nodes
 # send heartbeats for as long as their test lasts.
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((2 * $(nproc) + 1))}

@@ -62,7 +62,10 @@ await() {
 expect() { [ "$2" = "$3" ] || fail "$1: expected '$3', found '$2'"; }
 
 # on MACHINE COMMAND...
-on() { nsenter --target "${init[$1]}" --all --root --wd env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin "${@:2}"; }
+on() {
+    nsenter --target "${init[$1]}" --all --root --wd \
+        env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin AWS_EC2_METADATA_DISABLED=true "${@:2}"
+}
 
 # boot MACHINE SERVICE...: there is no journal, so these services log to files, which a failed test prints.
 boot() {

@@ -95,7 +95,7 @@ class Pod:
 
     def as_user(self, container: dict[str, Any], *command: str) -> list[str]:
         """A command with the user and the environment of a container."""
-        env = {"PATH": os.environ["PATH"], "HOME": "/"}
+        env = {"PATH": os.environ["PATH"], "HOME": "/", "AWS_EC2_METADATA_DISABLED": "true"}
         for variable in container.get("env", []):
             source = variable.get("valueFrom", {})
             if "secretKeyRef" in source:

@@ -26,6 +26,7 @@ from pathlib import Path
 DOCS = Path(__file__).resolve().parents[2] / "docs/reference"
 QUIRE = os.environ["QUIRE"]
 DEADLINE = 60
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 
 
 def free_port(kind):

@@ -13,11 +13,14 @@ from __future__ import annotations
 import argparse
 import http.client
 import json
+import os
 import pathlib
 import random
 import subprocess
 import tempfile
 import time
+
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 
 HOST, PORT = "127.83.7.2", 4001
 MONTH, DAY = 30 * 86400, 86400

@@ -24,6 +24,8 @@ import urllib.request
 from collections.abc import Callable
 from typing import Any
 
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+
 HOST = "127.83.7.4"
 ADDRESS = f"{HOST}:4001"
 TIMEOUT_S = 600

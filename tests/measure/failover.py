@@ -37,6 +37,8 @@ import time
 import urllib.request
 from typing import Any, Callable
 
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+
 WRITERS = 6
 # The default of Python, Django and Rails, in seconds.
 BUSY_TIMEOUT = 5

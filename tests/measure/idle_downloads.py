@@ -81,6 +81,7 @@ def main() -> None:
         endpoint = f"http://{HOST}:{STORE_PORT}"
         env = {"AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_REGION": "us-east-1"}
         env |= {"AWS_ENDPOINT_URL": endpoint, "AWS_METADATA_ENDPOINT": endpoint, "HOME": scratch}
+        env["AWS_EC2_METADATA_DISABLED"] = "true"
 
         def start(*command: str) -> None:
             quiet = subprocess.DEVNULL

@@ -21,6 +21,8 @@ import time
 import urllib.request
 from collections.abc import Callable
 
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+
 MACHINES = (1, 2, 3)
 START_TIMEOUT_SECONDS = 120
 ROWS = 200

@@ -21,6 +21,8 @@ import time
 import urllib.request
 from collections.abc import Iterator
 
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+
 POLL = "UPDATE jobs SET worker = 1 WHERE worker IS NULL"
 NODES = (1, 2, 3)
 # In seconds.

@@ -24,6 +24,8 @@ from collections.abc import Iterator
 
 import network
 
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+
 PORT = 25432
 START_TIMEOUT_SECONDS = 60
 # Quire's commits per second, and the median of the turns' ratios to PostgreSQL's.

@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import os
 import pathlib
 import resource
 import socket
@@ -21,6 +22,8 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 
 HOST, PORT = "127.83.7.9", 4000
 MAX_MIB, TURNS = 300, 7

@@ -21,6 +21,8 @@ import time
 import urllib.request
 from collections.abc import Iterator
 
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+
 HOST = "127.83.7.3"
 ADDRESS = f"{HOST}:4001"
 TIMEOUT_S = 600

@@ -21,6 +21,8 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+
 HOST = "127.44.0.1"
 NODES = (1, 2, 3)
 ROWS = 5000

@@ -31,6 +31,8 @@ import threading
 import time
 import urllib.request
 
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 QUIRE = ROOT / "target/release/quire"
 EXTENSION = ROOT / "target/release/libquire_vfs.so"

@@ -15,6 +15,8 @@ import subprocess
 import sys
 import tempfile
 
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+
 HOST = "127.83.7.3"
 # How many of each take a turn.
 TURNS = {"select": 5000, "insert": 200, "update": 10}

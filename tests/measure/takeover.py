@@ -20,6 +20,8 @@ import tempfile
 import time
 from typing import Any, Callable
 
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+
 MACHINES = (1, 2, 3)
 WAIT_TIMEOUT = 60
 # A node that has just started can't vouch for its claims.

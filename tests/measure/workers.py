@@ -32,6 +32,8 @@ from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
 from typing import Any
 
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+
 HOST = "127.83.7.5"
 NODES = (1, 2, 3)
 # A node's port is one of these plus its id.

@@ -69,6 +69,7 @@ impl Store {
         let endpoint = format!("http://{at}");
         let all = [
             ("AWS_ENDPOINT_URL", endpoint.as_str()),
+            ("AWS_METADATA_ENDPOINT", endpoint.as_str()),
             ("AWS_ACCESS_KEY_ID", "key"),
             ("AWS_SECRET_ACCESS_KEY", "secret"),
             ("AWS_REGION", "us-east-1"),

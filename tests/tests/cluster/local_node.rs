@@ -8,8 +8,13 @@ use std::process::Command;
 
 /// The output of a command whose user has `home` as `XDG_DATA_HOME`.
 fn quire(home: &Path, args: &[&str]) -> String {
-    let output =
-        Command::new(&programs().quire).args(args).env_clear().env("XDG_DATA_HOME", home).output().unwrap();
+    let output = Command::new(&programs().quire)
+        .args(args)
+        .env_clear()
+        .env("AWS_EC2_METADATA_DISABLED", "true")
+        .env("XDG_DATA_HOME", home)
+        .output()
+        .unwrap();
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
 

@@ -54,6 +54,7 @@ impl Tutorial {
             .args(["-e", "-o", "pipefail"])
             .current_dir(dir.path().join("work"))
             .env_clear()
+            .env("AWS_EC2_METADATA_DISABLED", "true")
             .env("HOME", dir.path())
             .env("PATH", format!("{}:/usr/bin:/bin", quire.parent().unwrap().display()))
             // Keeps a busy machine from causing elections of its own.

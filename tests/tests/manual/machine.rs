@@ -107,6 +107,7 @@ impl Machine {
             .args(["-e", "-o", "pipefail", "-c", &local])
             .current_dir(self.root.join("root"))
             .env_clear()
+            .env("AWS_EC2_METADATA_DISABLED", "true")
             .env("BASH_ENV", package_file("tests/manual/machine.bash"))
             .env(
                 "PATH",
