@@ -3,18 +3,83 @@
 //! A process has one list, as a loaded library belongs to the process. Only connections that run users' SQL or evaluate
 //! their schema get it: loading takes time and memory, and a node may have thousands of other connections. Loading is
 //! enabled only for the C function and only during [`load`], so SQL can never load a library.
+//!
+//! Loading creates no tables (`schema`), and no extension keeps a connection from closing (`closing`).
+
+mod closing;
+mod schema;
+
+pub use schema::has_object;
 
 use nix::libc;
 use rusqlite::{Connection, ffi};
+use schema::CreatedObject;
+use std::collections::BTreeSet;
 use std::ffi::{CStr, CString, c_int};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 /// The beginnings of SQLite's errors for what an extension may provide. They have no codes of their own.
-const MISSING_ERRORS: [&str; 3] = ["no such module: ", "no such function: ", "unknown function: "];
+const MISSING_ERRORS: [&str; 4] =
+    ["no such module: ", "no such function: ", "unknown function: ", "no such collation sequence: "];
 
-static EXTENSIONS: OnceLock<Vec<PathBuf>> = OnceLock::new();
+static EXTENSIONS: OnceLock<Vec<Extension>> = OnceLock::new();
+
+/// An extension, and what it adds to a connection with an empty database.
+#[derive(Debug)]
+pub struct Extension {
+    path: PathBuf,
+    /// The names of its functions and modules, in lower case.
+    provided: BTreeSet<String>,
+    objects: Vec<CreatedObject>,
+}
+
+impl Extension {
+    fn probe(path: &Path) -> rusqlite::Result<Extension> {
+        let connection = Connection::open_in_memory()?;
+        let builtin = functions_and_modules(&connection)?;
+        load_library(&connection, path)?;
+        let provided = &functions_and_modules(&connection)? - &builtin;
+        let objects = schema::created_objects(&connection)?;
+        // An open connection keeps the library in memory, even if an upgrade replaces or removes its file.
+        std::mem::forget(connection);
+        Ok(Extension { path: path.to_owned(), provided, objects })
+    }
+
+    /// Whether it has a function or a module of this name.
+    pub fn provides(&self, name: &str) -> bool {
+        self.provided.contains(&name.to_ascii_lowercase())
+    }
+
+    /// Whether it creates a table, view, index or trigger of this name when it initializes.
+    pub fn creates(&self, name: &str) -> bool {
+        self.objects.iter().any(|object| object.name.eq_ignore_ascii_case(name))
+    }
+
+    /// Whether the database has all that the extension [creates](Extension::creates).
+    pub fn has_schema_in(&self, connection: &Connection) -> rusqlite::Result<bool> {
+        for object in &self.objects {
+            if !has_object(connection, &object.name)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Initializes the extension on a connection, and lets it create its tables. It may be loaded there already.
+    pub fn initialize(&self, connection: &Connection) -> rusqlite::Result<()> {
+        let loaded = load_library(connection, &self.path);
+        // An extension that fails may have prepared statements too.
+        closing::install(connection, |name| self.provides(name)).and(loaded)
+    }
+}
+
+fn functions_and_modules(connection: &Connection) -> rusqlite::Result<BTreeSet<String>> {
+    let list = "SELECT name FROM pragma_function_list UNION SELECT name FROM pragma_module_list";
+    let name = |row: &rusqlite::Row<'_>| Ok(row.get::<_, String>(0)?.to_ascii_lowercase());
+    connection.prepare(list)?.query_map([], name)?.collect()
+}
 
 /// An extension can't be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -51,17 +116,15 @@ pub fn init(paths: &[PathBuf]) -> Result<(), ExtensionError> {
     if !paths.is_empty() && cfg!(target_feature = "crt-static") {
         return Err(ExtensionError::StaticBuild);
     }
+    let mut extensions = Vec::new();
     for path in paths {
         let failed = |error: rusqlite::Error| {
             let reason = linker_error(path).unwrap_or_else(|| error.to_string());
             ExtensionError::Load { path: path.clone(), reason }
         };
-        let connection = Connection::open_in_memory().map_err(failed)?;
-        load_one(&connection, path).map_err(failed)?;
-        // An open connection keeps the library in memory, even if an upgrade replaces or removes its file.
-        std::mem::forget(connection);
+        extensions.push(Extension::probe(path).map_err(failed)?);
     }
-    EXTENSIONS.get_or_init(|| paths.to_vec());
+    EXTENSIONS.get_or_init(|| extensions);
     Ok(())
 }
 
@@ -72,7 +135,7 @@ fn linker_error(path: &Path) -> Option<String> {
         return None;
     }
     let name = CString::new(path.as_os_str().as_bytes()).ok()?;
-    // SAFETY: the name ends with a NUL, and the library is trusted as in `load_one`. The message is copied before this
+    // SAFETY: the name ends with a NUL, and the library is trusted as in `load_library`. The message is copied before this
     // thread's next call of the linker.
     unsafe {
         let message = libc::dlopen(name.as_ptr(), libc::RTLD_NOW).is_null().then(|| libc::dlerror())?;
@@ -80,17 +143,38 @@ fn linker_error(path: &Path) -> Option<String> {
     }
 }
 
+fn all() -> &'static [Extension] {
+    EXTENSIONS.get().map_or(&[], Vec::as_slice)
+}
+
 /// Whether the process has any extensions.
 pub fn are_in_use() -> bool {
-    EXTENSIONS.get().is_some_and(|paths| !paths.is_empty())
+    !all().is_empty()
 }
 
-/// Loads the process's extensions into a new connection.
+/// The extensions that create tables or other objects when they initialize.
+pub fn with_schema() -> impl Iterator<Item = &'static Extension> {
+    all().iter().filter(|extension| !extension.objects.is_empty())
+}
+
+/// Whether any extension [creates](Extension::creates) an object of this name.
+pub fn creates(name: &str) -> bool {
+    all().iter().any(|extension| extension.creates(name))
+}
+
+/// Loads the process's extensions into a new connection, which may be read-only. This adds nothing to its database.
 pub fn load(connection: &Connection) -> rusqlite::Result<()> {
-    EXTENSIONS.get().into_iter().flatten().try_for_each(|path| load_one(connection, path))
+    for extension in all() {
+        if extension.objects.is_empty() {
+            extension.initialize(connection)?;
+        } else {
+            schema::without_creating(connection, &extension.objects, || extension.initialize(connection))?;
+        }
+    }
+    Ok(())
 }
 
-fn load_one(connection: &Connection, path: &Path) -> rusqlite::Result<()> {
+fn load_library(connection: &Connection, path: &Path) -> rusqlite::Result<()> {
     let enable = |is_on: bool| {
         let (option, previous) = (ffi::SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, std::ptr::null_mut::<c_int>());
         // SAFETY: the handle is that of an open connection, and this option takes an integer and an optional pointer.
@@ -103,7 +187,7 @@ fn load_one(connection: &Connection, path: &Path) -> rusqlite::Result<()> {
     loaded.and(connection.load_extension_disable())
 }
 
-/// Adds the remedy to SQLite's message for a missing module or function.
+/// Adds the remedy to SQLite's message for a missing module, function or collation.
 pub fn with_hint(error: impl ToString) -> String {
     let message = error.to_string();
     match MISSING_ERRORS.iter().any(|missing| message.contains(missing)) {

@@ -11,9 +11,9 @@
 
 use crate::backup::stop::Stop;
 use crate::sql::ffi::{Failed, execute};
-use crate::sql::guard;
 use crate::sql::nesting::{self, Nesting, TxnEffect};
 use crate::sql::splitter::Splitter;
+use crate::sql::{extension_tables, guard};
 use quire_node_engine::db::memory::{self, StatementScope};
 use quire_node_util::extensions::with_hint;
 use quire_node_util::lock::lock;
@@ -22,7 +22,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, ffi};
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::io::{self, Read};
 use std::sync::{Arc, Mutex};
 
@@ -233,8 +233,7 @@ impl Runner<'_> {
         };
         let stop = self.stop.clone();
         let scope = StatementScope::enter(move || stop.reason().is_some());
-        let result =
-            execute(self.connection, &sql).or_else(|failed| self.retry_with_sequence_table(&sql, failed));
+        let result = self.execute(&sql);
         drop(scope);
         self.text = sql.into_bytes();
         if let Err(Failed { error, offset }) = result {
@@ -267,9 +266,20 @@ impl Runner<'_> {
         Ok(())
     }
 
+    fn execute(&self, sql: &CStr) -> Result<(), Failed> {
+        let failed = |error| Failed { error, offset: None };
+        if extension_tables::is_redundant_create(self.connection, sql.to_bytes()).map_err(failed)? {
+            return Ok(());
+        }
+        for extension in extension_tables::missing(self.connection, sql.to_bytes()).map_err(failed)? {
+            extension.initialize(self.connection).map_err(failed)?;
+        }
+        execute(self.connection, sql).or_else(|failed| self.retry_with_sequence_table(sql, failed))
+    }
+
     /// Dumps mention `sqlite_sequence` even if the last table with AUTOINCREMENT was dropped. In that case the table is
     /// created, empty, and the statement runs again.
-    fn retry_with_sequence_table(&self, sql: &std::ffi::CStr, failed: Failed) -> Result<(), Failed> {
+    fn retry_with_sequence_table(&self, sql: &CStr, failed: Failed) -> Result<(), Failed> {
         const CREATE_SEQUENCE_TABLE: &str =
             "CREATE TABLE \"quire's sequence\"(id INTEGER PRIMARY KEY AUTOINCREMENT);
             DROP TABLE \"quire's sequence\";";

@@ -4,6 +4,7 @@
 use super::autocommit::{AutocommitResult, classify, committed_but_not_visible};
 use super::connect::{ConnectError, GateLog, is_reusable, open_writer};
 use super::consent::{self, Origin};
+use super::extension_tables;
 use super::guard::{Cancellation, Guard, SqlOrigin};
 use super::json::Json;
 use super::nesting::{Nesting, has_transaction_control};
@@ -547,6 +548,10 @@ impl WriteConnection {
             write_error(json, &error.to_string());
             return Err(Failure::sqlite(&error));
         }
+        if let Err(error) = self.create_extension_tables(&statement.sql) {
+            write_error(json, &error.to_string());
+            return Err(Failure::sqlite(&error));
+        }
         let has_savepoint =
             may_return_rows(&statement.sql) && self.execute_internal("SAVEPOINT results").is_ok();
         self.guard.enter(mode, Some(deadline));
@@ -576,6 +581,24 @@ impl WriteConnection {
                 write_error(json, &failure.message);
             }
         })
+    }
+
+    /// Creates the tables that the extensions in this SQL need, in the open transaction if there is one.
+    fn create_extension_tables(&self, sql: &str) -> rusqlite::Result<()> {
+        let missing = extension_tables::missing(&self.connection, sql.as_bytes())?;
+        if missing.is_empty() || self.guard.is_protected() {
+            return Ok(());
+        }
+        let create = || missing.iter().try_for_each(|extension| extension.initialize(&self.connection));
+        if !self.connection.is_autocommit() {
+            return create();
+        }
+        // An extension wouldn't report that it has failed only because the database is busy.
+        self.execute_internal("BEGIN IMMEDIATE")?;
+        create().and_then(|()| self.execute_internal("COMMIT")).inspect_err(|_| self.rollback())?;
+        // This commit says nothing about the outcome of the client's statement.
+        self.gate_log.take();
+        Ok(())
     }
 
     /// Finishes a statement with `RETURNING`. SQLite makes all the changes before it returns the first row,

@@ -147,6 +147,11 @@ impl Guard {
         Ok(())
     }
 
+    /// Whether [`Guard::protect`] has denied changes.
+    pub(crate) fn is_protected(&self) -> bool {
+        lock(&self.0.protection).is_some()
+    }
+
     /// Records whether the open transaction enforces foreign keys; `None` outside of a transaction.
     pub(crate) fn pin_foreign_keys(&self, are_enforced: Option<bool>) {
         *lock(&self.0.pinned_foreign_keys) = are_enforced;

@@ -30,6 +30,7 @@
 //! | [`words`] | a tokenizer, for checks before SQLite parses a statement |
 //! | `keywords` | names that have to be quoted |
 //! | `connect` | opens connections through the node's gate |
+//! | `extension_tables` | creates an extension's own tables when they are first needed |
 //! | [`json`], `time` | how results are written |
 //! | `slow_client` | how long a client may keep a request waiting |
 //! | `stats` | counters |
@@ -39,6 +40,7 @@ mod batch;
 pub mod bindings;
 pub(crate) mod connect;
 pub(crate) mod consent;
+pub(crate) mod extension_tables;
 mod fast_reads;
 pub(crate) mod ffi;
 pub(crate) mod forward;
