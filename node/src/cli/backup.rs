@@ -3,7 +3,7 @@
 
 use super::cleanup::CleanupGuard;
 use super::client::{Client, text};
-use super::{confirm, database, progress, time};
+use super::{confirm, database, dump_body, progress, time};
 use crate::args::{BackupArgs, BackupFormat, ConfirmArgs};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use flate2::read::GzDecoder;
@@ -234,11 +234,11 @@ impl BackupTarget {
 /// The request path of a backup.
 fn path(client: &Client, args: &BackupArgs, name: &str, at: Option<&str>) -> anyhow::Result<String> {
     let format = match args.format {
-        BackupFormat::Sqlite => "delete",
-        BackupFormat::SqliteWal => "binary",
-        BackupFormat::Sql => "sql",
+        BackupFormat::Sqlite => "fmt=delete",
+        BackupFormat::SqliteWal => "fmt=binary",
+        BackupFormat::Sql => dump_body::PARAMETERS,
     };
-    let mut path = format!("/db/backup?db={name}&fmt={format}");
+    let mut path = format!("/db/backup?db={name}&{format}");
     for (flag, given) in [("vacuum", args.vacuum), ("compress", args.compress), ("noleader", args.noleader)] {
         if given {
             path += &format!("&{flag}");
@@ -308,7 +308,7 @@ pub(super) fn save(
     let (size, index, set) = (number("x-quire-size"), number("x-quire-index"), number("x-quire-set"));
     let expected = size.filter(|_| is_uncompressed);
     let bar = progress::bytes(name, expected);
-    let mut body = bar.wrap_read(response.into_body().into_reader());
+    let mut body = bar.wrap_read(dump_body::checked(path, response));
     let written = match target {
         BackupTarget::File(file) => write(&mut body, expected, file, privacy, keeps_content)
             .with_context(|| file.display().to_string()),

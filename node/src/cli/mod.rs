@@ -18,6 +18,7 @@ mod definition;
 pub(crate) mod demo;
 mod diff;
 mod display;
+mod dump_body;
 mod events;
 pub(crate) mod extension;
 mod extract;

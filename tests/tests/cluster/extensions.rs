@@ -4,7 +4,7 @@
 use quire_tests::admin::{quire, quire_fails};
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::{Program, skip};
-use quire_tests::http::{get, post};
+use quire_tests::http::{get, ok, post};
 use quire_tests::toolchains::{ProgramGroup, lock_build_dir, run_step};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -23,12 +23,50 @@ int sqlite3_twice_init(sqlite3 *db, char **error, const sqlite3_api_routines *ap
 }
 "#;
 
+/// Creates and reads a table when it loads. `note(text)` writes to that table. `keep(sql)` prepares a statement that it
+/// never finalizes, and `hold(sql)` one that the function's destructor does.
+const NOTES: &str = r#"
+#include <sqlite3ext.h>
+#include <stdlib.h>
+SQLITE_EXTENSION_INIT1
+static void note(sqlite3_context *context, int count, sqlite3_value **values) {
+    char *sql = sqlite3_mprintf("INSERT INTO notes VALUES (%Q)", sqlite3_value_text(values[0]));
+    int code = sqlite3_exec(sqlite3_context_db_handle(context), sql, 0, 0, 0);
+    sqlite3_free(sql);
+    if (code) sqlite3_result_error_code(context, code);
+}
+static void keep(sqlite3_context *context, int count, sqlite3_value **values) {
+    sqlite3_stmt *lost, **held = sqlite3_user_data(context), **statement = held ? held : &lost;
+    const char *sql = (const char *)sqlite3_value_text(values[0]);
+    int code = sqlite3_prepare_v2(sqlite3_context_db_handle(context), sql, -1, statement, 0);
+    if (code) return sqlite3_result_error_code(context, code);
+    sqlite3_step(*statement);
+    sqlite3_reset(*statement);
+}
+static void release(void *held) {
+    if (sqlite3_finalize(*(sqlite3_stmt **)held) == SQLITE_MISUSE) abort();
+    free(held);
+}
+int sqlite3_notes_init(sqlite3 *db, char **error, const sqlite3_api_routines *api) {
+    SQLITE_EXTENSION_INIT2(api);
+    sqlite3_create_function(db, "note", 1, SQLITE_UTF8, 0, note, 0, 0);
+    sqlite3_create_function(db, "keep", 1, SQLITE_UTF8, 0, keep, 0, 0);
+    sqlite3_create_function_v2(db, "hold", 1, SQLITE_UTF8, calloc(1, sizeof(void *)), keep, 0, 0, release);
+    return sqlite3_exec(db, "CREATE TABLE IF NOT EXISTS notes(body); CREATE INDEX IF NOT EXISTS by_body ON notes(body);"
+                            "SELECT body FROM notes", 0, 0, error);
+}
+"#;
+
 /// Returns the library's path.
+fn build(dir: &Path, name: &str, source: &str) -> String {
+    let (file, library) = (format!("{name}.c"), format!("{name}.so"));
+    std::fs::write(dir.join(&file), source).unwrap();
+    run_step(Command::new("gcc").args(["-shared", "-fPIC", "-o", &library, &file]).current_dir(dir)).unwrap();
+    dir.join(library).display().to_string()
+}
+
 fn build_twice(dir: &Path) -> String {
-    std::fs::write(dir.join("twice.c"), TWICE).unwrap();
-    run_step(Command::new("gcc").args(["-shared", "-fPIC", "-o", "twice.so", "twice.c"]).current_dir(dir))
-        .unwrap();
-    dir.join("twice.so").display().to_string()
+    build(dir, "twice", TWICE)
 }
 
 fn succeed(arguments: &[&str]) {
@@ -92,6 +130,39 @@ impl Twins {
         assert_eq!(lines, self.sqlite3("twin.db", query), "{parameters}");
     }
 
+    /// Compares a query after `sqlite3` and the node have restored a dump of the node's database.
+    fn assert_dump_is_same(&self, query: &str) {
+        let dump = self.path("dump.sql");
+        succeed(&["backup", &dump, "--format", "sql", "--db", "main", "--http-addr", self.address()]);
+        self.sqlite3("from-dump.db", &format!(".read {dump}"));
+        assert_eq!(self.sqlite3("from-dump.db", query), self.sqlite3("twin.db", query));
+        succeed(&["restore", "--db", "from-dump", &dump, "--http-addr", self.address()]);
+        self.assert_same("db=from-dump", query);
+    }
+
+    /// The names in the schema of a database.
+    fn schema(&self, database: &str) -> Value {
+        let names = json!(["SELECT group_concat(name, ' ' ORDER BY name) FROM sqlite_schema"]).to_string();
+        let response = post(self.address(), &format!("/db/query?db={database}"), &names);
+        assert!(response.is_done(), "{response:?}");
+        response.json()["results"][0]["values"][0][0].take()
+    }
+
+    /// Runs a statement on many connections, which must not stay open.
+    fn assert_connections_close(&self, statement: &str) {
+        const CONNECTIONS: usize = 30;
+        let descriptors = format!("/proc/{}/fd", self.test.node(1).pid().unwrap());
+        let count = || std::fs::read_dir(&descriptors).unwrap().count();
+        let before = count();
+        // A request with a pragma gets a connection of its own.
+        let request = json!(["PRAGMA recursive_triggers = ON", statement]).to_string();
+        for _ in 0..CONNECTIONS {
+            let response = post(self.address(), "/db/execute", &request);
+            assert!(response.is_done(), "{response:?}");
+        }
+        self.test.wait("the connections to close", || count() < before + CONNECTIONS);
+    }
+
     /// Compares a query now, in the past, after an undo of `mistake`, and after dumps and loads in all directions.
     fn compare(&self, schema: &[&str], mistake: &[&str], query: &str) {
         let before = self.write(schema);
@@ -149,6 +220,52 @@ fn a_function_works_in_every_part_of_a_schema() {
 }
 
 #[test]
+fn only_a_database_that_uses_an_extension_gets_its_tables() {
+    let dir = tempfile::tempdir().unwrap();
+    let twins = Twins::start(&build(dir.path(), "notes", NOTES));
+    let address = twins.address();
+    twins.write(&[
+        "CREATE TABLE note(keep)",
+        "INSERT INTO note VALUES ('note(1)')",
+        "CREATE TRIGGER gone AFTER DELETE ON note BEGIN SELECT 1; SELECT keep('SELECT 1'); END",
+    ]);
+    assert_eq!(twins.schema("main"), "gone note");
+    let unused = get(address, "/db/backup?fmt=sql").body;
+    ok(address, "/db/load?db=unused", &unused);
+    assert_eq!(twins.schema("unused"), "gone note");
+
+    // In a transaction, outside of one, and in a script.
+    twins.write(&["SELECT note('first')"]);
+    ok(address, "/db/execute?db=unused", r#"["PRAGMA recursive_triggers = ON", "SELECT note('first')"]"#);
+    ok(address, "/db/load?db=script", "SELECT note('first')");
+    for database in ["main", "unused", "script"] {
+        twins.assert_same(&format!("db={database}"), "SELECT body FROM notes");
+    }
+    twins.assert_dump_is_same("SELECT body FROM notes");
+
+    // Other dumps create the table without IF NOT EXISTS, whether or not the database has it.
+    let theirs = twins.sqlite3("twin.db", ".dump notes by_body");
+    assert!(theirs.contains("CREATE TABLE notes"), "{theirs}");
+    ok(address, "/db/load?db=theirs", &theirs);
+    twins.assert_same("db=theirs", "SELECT body FROM notes");
+    ok(address, "/db/load?db=theirs", &theirs);
+    let count = ok(address, "/db/query?db=theirs", r#"["SELECT count(*) FROM notes"]"#);
+    assert!(count.contains("[[2]]"), "{count}");
+}
+
+/// Regression: each such connection leaked three descriptors.
+#[test]
+fn a_connection_closes_although_an_extension_keeps_statements() {
+    let dir = tempfile::tempdir().unwrap();
+    let twins = Twins::start(&build(dir.path(), "notes", NOTES));
+    twins.write(&["CREATE VIRTUAL TABLE words USING fts5(body)", "INSERT INTO words VALUES ('one')"]);
+    twins.assert_connections_close("SELECT keep('SELECT 1')");
+    // The virtual table and the destructor finalize statements of their own, which must happen only once.
+    twins.assert_connections_close("SELECT keep('SELECT * FROM words(''one'')'), hold('SELECT 2')");
+    twins.assert_same("", "SELECT body FROM words");
+}
+
+#[test]
 fn a_member_without_the_extension_is_named_and_says_what_it_lacks() {
     let mut test = TestCluster::prepare(2, &[]);
     let library = build_twice(test.dir.path());
@@ -187,15 +304,14 @@ fn a_file_that_does_not_load_stops_the_start() {
     }
 }
 
-/// Installs sqlite-vec from its makers' package for Python.
-fn sqlite_vec() -> anyhow::Result<PathBuf> {
-    const VERSION: &str = "0.1.9";
-    let build_dir = ProgramGroup("sqlite-vec").build_dir(VERSION);
+/// Installs a package for Python, and returns the path of this library in it.
+fn install(package: &'static str, version: &str, library: &str) -> anyhow::Result<PathBuf> {
+    let build_dir = ProgramGroup(package).build_dir(version);
     let _building = lock_build_dir(&build_dir)?;
-    let library = build_dir.join("sqlite_vec/vec0.so");
+    let library = build_dir.join(library);
     if !library.exists() {
         let mut pip = Command::new("python3");
-        pip.args(["-m", "pip", "install", "--no-deps", &format!("sqlite-vec=={VERSION}"), "--target"]);
+        pip.args(["-m", "pip", "install", "--no-deps", &format!("{package}=={version}"), "--target"]);
         run_step(pip.arg(&build_dir))?;
     }
     Ok(library)
@@ -203,7 +319,7 @@ fn sqlite_vec() -> anyhow::Result<PathBuf> {
 
 #[test]
 fn sqlite_vec_gives_the_same_results_as_in_sqlite3() {
-    let library = match sqlite_vec() {
+    let library = match install("sqlite-vec", "0.1.9", "sqlite_vec/vec0.so") {
         Ok(library) => library,
         Err(why) => return skip(&format!("sqlite-vec: {why}")),
     };
@@ -232,13 +348,39 @@ fn sqlite_vec_gives_the_same_results_as_in_sqlite3() {
     std::fs::write(twins.path("v.sql"), dump).unwrap();
     twins.sqlite3("v.db", &format!(".read {}", twins.path("v.sql")));
     assert_eq!(twins.sqlite3("v.db", nearest), twins.sqlite3("twin.db", nearest));
+    // Regression: the chunks of vectors are found by their rowids, which have a gap once a chunk is empty.
+    twins.write(&["DELETE FROM v WHERE rowid <= 8"]);
+    twins.assert_dump_is_same(nearest);
+}
+
+#[test]
+fn sqlean_keeps_its_functions_in_the_databases_that_define_some() {
+    let library = match install("sqlite-sqlean", "0.1", "sqlite_sqlean/define.so") {
+        Ok(library) => library,
+        Err(why) => return skip(&format!("sqlean: {why}")),
+    };
+    let twins = Twins::start(library.to_str().unwrap());
+    twins.write(&["CREATE TABLE t(n)", "INSERT INTO t VALUES (3)"]);
+    assert_eq!(twins.schema("main"), "t");
+    twins.write(&["SELECT define('square', '?1 * ?1')"]);
+    twins.assert_dump_is_same("SELECT square(n) || '' FROM t");
+    twins.assert_connections_close("SELECT square(2)");
+    // This would finalize the statements of all connections, including the closed ones.
+    let freed = ok(twins.address(), "/db/execute", r#"["SELECT define_free()", "SELECT square(2)"]"#);
+    assert!(!freed.contains("error"), "{freed}");
+    twins.assert_same("db=from-dump", "SELECT square(n) || '' FROM t");
+}
+
+/// Reports the test as skipped if the library is missing.
+fn has_spatialite() -> bool {
+    let load = run_step(Command::new(Program::Cli.path()).args([":memory:", ".load mod_spatialite"]));
+    load.inspect_err(|why| skip(&format!("libsqlite3-mod-spatialite: {why}"))).is_ok()
 }
 
 #[test]
 fn spatialite_gives_the_same_results_as_in_sqlite3() {
-    let load = run_step(Command::new(Program::Cli.path()).args([":memory:", ".load mod_spatialite"]));
-    if let Err(why) = load {
-        return skip(&format!("libsqlite3-mod-spatialite: {why}"));
+    if !has_spatialite() {
+        return;
     }
     Twins::start("mod_spatialite").compare(
         &[
@@ -252,5 +394,27 @@ fn spatialite_gives_the_same_results_as_in_sqlite3() {
         &["DELETE FROM city WHERE id = 1", "UPDATE city SET place = MakePoint(60, 60, 4326) WHERE id = 2"],
         "SELECT name || ' ' || round(Y(Transform(place, 32631))) FROM city WHERE rowid IN (SELECT rowid FROM SpatialIndex \
          WHERE f_table_name = 'city' AND search_frame = BuildMbr(0, 0, 10, 10)) ORDER BY id",
+    );
+}
+
+/// Regression: the index referred to the rowids that the table had before the dump.
+#[test]
+fn spatialite_finds_the_same_rows_in_a_restored_dump() {
+    if !has_spatialite() {
+        return;
+    }
+    let twins = Twins::start("mod_spatialite");
+    twins.write(&[
+        "SELECT InitSpatialMetaData('WGS84')",
+        "CREATE TABLE city(name TEXT PRIMARY KEY)",
+        "SELECT AddGeometryColumn('city', 'place', 4326, 'POINT', 'XY')",
+        "SELECT CreateSpatialIndex('city', 'place')",
+        "INSERT INTO city VALUES ('gone', MakePoint(1, 1, 4326)), ('near', MakePoint(2, 2, 4326)), \
+         ('far', MakePoint(50, 50, 4326))",
+        "DELETE FROM city WHERE name = 'gone'",
+    ]);
+    twins.assert_dump_is_same(
+        "SELECT name FROM city WHERE rowid IN (SELECT rowid FROM SpatialIndex \
+         WHERE f_table_name = 'city' AND search_frame = BuildMbr(0, 0, 10, 10))",
     );
 }

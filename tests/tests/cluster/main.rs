@@ -25,6 +25,7 @@ mod destructive;
 mod disk_rollback;
 mod distance;
 mod django;
+mod dumps;
 mod empty_writes;
 mod encodings;
 mod encryption;

@@ -24,6 +24,9 @@ pub mod feed;
 mod golden;
 pub mod health;
 pub mod recover;
+#[cfg(test)]
+#[path = "../../../../tests/src/skip.rs"]
+mod skip;
 pub mod sql;
 pub mod start;
 pub mod webhook;

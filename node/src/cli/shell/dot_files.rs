@@ -6,7 +6,7 @@ use super::nodes::Server;
 use super::output::ShellOutput;
 use super::{Flow, Shell};
 use crate::cli::backup::{self, BackupTarget};
-use crate::cli::{confirm, database, restore};
+use crate::cli::{confirm, database, dump_body, restore};
 use quire_node_util::user_files::Privacy;
 use serde_json::Value;
 use std::fs::{File, Metadata};
@@ -83,7 +83,7 @@ pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError>
         shell.session.check_no_transaction(".dump")?;
     }
     let tables = operands.get(1..).unwrap_or_default();
-    let parameters = format!("fmt=sql{}", backup::tables(tables));
+    let parameters = format!("{}{}", dump_body::PARAMETERS, backup::tables(tables));
     if let Some(file) = operands.first().filter(|file| *file != "-") {
         // In `sqlite3`, the first argument is a pattern of tables too. It has no `--force`.
         let is_ambiguous =
@@ -105,7 +105,7 @@ pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError>
     let path = format!("/db/backup?{state}&{parameters}");
     let response = backup::fetch(&client, &path).map_err(|error| interrupted(shell, error))?;
     shell.output.restrict(privacy);
-    let mut script = BufReader::new(response.into_body().into_reader());
+    let mut script = BufReader::new(dump_body::checked(&path, response));
     let mut line = Vec::new();
     loop {
         line.clear();
@@ -115,7 +115,7 @@ pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError>
         {
             return Ok(());
         }
-        shell.output.write(&String::from_utf8_lossy(&line))?;
+        shell.output.write_bytes(&line)?;
     }
 }
 

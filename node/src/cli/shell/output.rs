@@ -68,6 +68,15 @@ impl ShellOutput {
         self.to.write_all(text.as_bytes())
     }
 
+    /// Writes text that need not be UTF-8. Only a terminal gets it altered.
+    pub(super) fn write_bytes(&mut self, text: &[u8]) -> io::Result<()> {
+        if self.is_terminal {
+            return self.write(&String::from_utf8_lossy(text));
+        }
+        self.is_empty = false;
+        self.to.write_all(text)
+    }
+
     pub(super) fn line(&mut self, text: &str) -> io::Result<()> {
         self.write(text)?;
         self.write("\n")

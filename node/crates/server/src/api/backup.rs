@@ -8,6 +8,10 @@
 //! the backup, and `x-quire-at` has the time of a historical state. Sending a backup may take at most six hours. If the
 //! body can't be completed, the connection is aborted, so that the client notices.
 //!
+//! A dump that fails within its first chunk gets an error response. After that, its last line tells the cause, and is
+//! never compressed. An abort may lose that line, so a client that checks for it sends `errorline`; the body then ends
+//! normally.
+//!
 //! An app's files are [converted](crate::backup::convert) in a copy on the node's disk. If that fails, the database is
 //! sent as it is, with `x-quire-warning`: a disk that is nearly full must not prevent a backup.
 //!
@@ -20,9 +24,10 @@ use super::backup_set::BackupSet;
 use super::common::{self, Api, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::sink::{self, BodySink};
+use crate::backup::MAY_MISMATCH;
 use crate::backup::convert::{HeaderBytes, NOT_CONVERTED};
+use crate::backup::dump::{self, DumpError};
 use crate::backup::stop::Stop;
-use crate::backup::{MAY_MISMATCH, dump};
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::IntoResponse;
@@ -77,7 +82,7 @@ enum BackupError {
     #[error("the archived state does not match the log at entry {0}: its checksum differs")]
     ChecksumMismatch(u64),
     #[error(transparent)]
-    Dump(#[from] dump::DumpError),
+    Dump(#[from] DumpError),
     #[error(transparent)]
     Database(#[from] DbError),
     #[error(transparent)]
@@ -108,6 +113,8 @@ struct BackupOptions {
     raw: bool,
     /// Whether the response says if this is the default database.
     checks_default: bool,
+    /// Whether the client recognizes a failed dump by its last line.
+    reads_error_line: bool,
     slow_client_grace: Duration,
     at: Option<PointInTime>,
 }
@@ -137,6 +144,7 @@ impl BackupOptions {
         let at = params.get("at").map(str::parse).transpose().map_err(|why| format!("at: {why}"))?;
         Ok(BackupOptions {
             name: common::database_name(params)?,
+            reads_error_line: params.flag("errorline"),
             format,
             vacuum,
             compress: params.flag("compress"),
@@ -187,9 +195,9 @@ impl RequestedState {
                 database.storage.ensure_present()?;
                 connection
             }
-            RequestedState::Historical(view) => view.connect().map_err(dump::DumpError::from)?,
+            RequestedState::Historical(view) => view.connect().map_err(DumpError::from)?,
         };
-        extensions::load(&connection).map_err(dump::DumpError::from)?;
+        extensions::load(&connection).map_err(DumpError::from)?;
         Ok(connection)
     }
 }
@@ -244,7 +252,8 @@ pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> Ht
         Ok(opened) => opened?,
         Err(_) => return Err(Refused(StatusCode::INTERNAL_SERVER_ERROR, "the backup failed".into())),
     };
-    let (sink, body) = sink::sink(options.slow_client_grace);
+    let (sink, mut body) = sink::sink(options.slow_client_grace);
+    let is_dump = matches!(options.format, Format::Sql(_));
     spawn_blocking(move || {
         match send(&source, &options, sink) {
             Ok(()) => {
@@ -255,6 +264,9 @@ pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> Ht
         }
         drop(permit);
     });
+    if is_dump {
+        body = sink::started(body).await.map_err(|why| Refused::unavailable(why.to_string()))?;
+    }
     Ok((headers, body).into_response())
 }
 
@@ -336,13 +348,13 @@ fn open(
         view.inspect_err(|why| put("x-quire-warning", &format!("{MAY_MISMATCH}: {why}"))).unwrap_or(None);
     let mut source = match (&options.format, view) {
         (Format::Sql(tables), Some(view)) => {
-            extensions::load(view.connection()).map_err(dump::DumpError::from)?;
+            extensions::load(view.connection()).map_err(DumpError::from)?;
             check_tables(view.connection(), tables)?;
             Source::ViewAsSql(Box::new(view), tables.clone())
         }
         (Format::Sql(tables), None) => {
             let connection = origin.connect()?;
-            connection.execute_batch("BEGIN").map_err(dump::DumpError::from)?;
+            connection.execute_batch("BEGIN").map_err(DumpError::from)?;
             check_tables(&connection, tables)?;
             Source::Sql(connection, tables.clone())
         }
@@ -407,7 +419,7 @@ fn open(
 }
 
 fn check_tables(connection: &Connection, tables: &[String]) -> Result<(), BackupError> {
-    let missing = dump::first_missing_table(connection, tables).map_err(dump::DumpError::from)?;
+    let missing = dump::first_missing_table(connection, tables).map_err(DumpError::from)?;
     missing.map_or(Ok(()), |table| Err(BackupError::NoSuchTable(table.clone())))
 }
 
@@ -423,7 +435,7 @@ fn is_default(api: &Api, origin: &RequestedState) -> Result<bool, BackupError> {
             || origin
                 .connect()?
                 .query_one(has_table, [], |row| row.get::<_, bool>(0))
-                .map_err(dump::DumpError::from)?))
+                .map_err(DumpError::from)?))
 }
 
 /// The header of the file that a source writes; `None` for a script.
@@ -463,21 +475,25 @@ fn convert(
 }
 
 fn send(source: &Source, options: &BackupOptions, mut sink: BodySink) -> Result<(), BackupError> {
-    let (sink, sent) = if options.compress {
-        let mut gzip = GzEncoder::new(sink, Compression::fast());
-        let written = write(source, options, &mut gzip);
-        (gzip.finish()?, written)
+    let written = if options.compress {
+        let mut gzip = GzEncoder::new(&mut sink, Compression::fast());
+        write(source, options, &mut gzip).and_then(|()| Ok(gzip.try_finish()?))
     } else {
-        let written = write(source, options, &mut sink);
-        (sink, written)
+        write(source, options, &mut sink)
     };
-    match sent {
-        Ok(()) => Ok(sink.end()?),
-        Err(why) => {
-            sink.fail(&why.to_string());
-            Err(why)
-        }
+    let Err(why) = written else { return Ok(sink.end()?) };
+    let is_unreadable = matches!(why, BackupError::Dump(DumpError::Sqlite(_) | DumpError::Table { .. }));
+    let has_error_line = is_unreadable
+        && sink.has_started()
+        && sink.write_all(dump::failure_line(&why.to_string()).as_bytes()).is_ok()
+        && sink.send_buffered().is_ok();
+    if has_error_line && options.reads_error_line {
+        // The log needs the dump's error, not that of a client that is gone.
+        let _ = sink.end();
+    } else {
+        sink.fail(&why.to_string());
     }
+    Err(why)
 }
 
 fn write(source: &Source, options: &BackupOptions, out: &mut impl Write) -> Result<(), BackupError> {

@@ -4,6 +4,7 @@
 
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
+use futures_util::StreamExt as _;
 use std::io::{self, Write};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -51,14 +52,24 @@ pub(super) fn sink(grace: Duration) -> (BodySink, Body) {
     let sink = BodySink { frames, runtime: Handle::current(), buffer, began: Instant::now(), grace, sent: 0 };
     let body = futures_util::stream::unfold(Some(receiver), |receiver| async {
         let mut receiver = receiver?;
-        match receiver.recv().await {
-            Some(Frame::Chunk(chunk)) => Some((Ok(chunk), Some(receiver))),
-            Some(Frame::End) => None,
-            Some(Frame::Failed(why)) => Some((Err(io::Error::other(why)), None)),
-            None => Some((Err(io::Error::other("the response was not completed")), None)),
-        }
+        let why = match receiver.recv().await {
+            Some(Frame::Chunk(chunk)) => return Some((Ok(chunk), Some(receiver))),
+            Some(Frame::End) => return None,
+            Some(Frame::Failed(why)) => why,
+            None => "the response was not completed".to_owned(),
+        };
+        // hyper discards what it has buffered when the body fails, and flushes it when the body is pending.
+        tokio::task::yield_now().await;
+        Some((Err(io::Error::other(why)), None))
     });
     (sink, Body::from_stream(body))
+}
+
+/// Waits for the first chunk of a body, so that a failure before it can still become the response.
+pub(super) async fn started(body: Body) -> Result<Body, axum::Error> {
+    let mut chunks = body.into_data_stream();
+    let Some(first) = chunks.next().await.transpose()? else { return Ok(Body::empty()) };
+    Ok(Body::from_stream(futures_util::stream::iter([Ok(first)]).chain(chunks)))
 }
 
 /// Deadline for the next chunk.
@@ -93,6 +104,11 @@ impl BodySink {
         self.send(Frame::Chunk(chunk))?;
         self.sent += bytes;
         Ok(())
+    }
+
+    /// Whether any bytes were sent.
+    pub(super) fn has_started(&self) -> bool {
+        self.sent > 0
     }
 
     /// Returns a function that reports whether the client has disconnected, even while nothing is being sent.
@@ -136,7 +152,6 @@ impl Write for BodySink {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures_util::StreamExt as _;
 
     #[test]
     fn a_slow_client_gets_a_deadline() {

@@ -2,26 +2,47 @@
 //! are read.
 //!
 //! Unlike `.dump`, this module writes text that isn't UTF-8 or contains a NUL as `CAST(X'…' AS TEXT)`, so that its
-//! bytes are preserved, and it keeps `user_version` and `application_id`. Like `.dump`, it keeps rowids only if a
-//! column is their alias.
+//! bytes are preserved, and it keeps `user_version` and `application_id`. It also keeps every rowid, as virtual tables
+//! refer to them: a row names its rowid wherever a load would give it another.
 
 use super::revert::shadow_tables;
 use crate::sql::keywords::identifier;
 use crate::sql::splitter::Splitter;
+use quire_node_util::extensions::{self, with_hint};
 use quire_node_util::text::hex;
+use rusqlite::limits::Limit;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row};
 use std::io::{self, Write};
+
+/// Begins the last line of a dump that has failed, before the cause. `sqlite3` ends such a dump in the same way.
+pub const FAILURE_PREFIX: &str = "ROLLBACK; -- due to errors: ";
+/// The most characters of the cause in that line.
+pub const MAX_CAUSE_CHARS: usize = 1000;
 
 /// Why a dump has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DumpError {
     /// Reading the database failed.
-    #[error("reading the database: {0}")]
+    #[error("reading the database: {}", with_hint(.0))]
     Sqlite(#[from] rusqlite::Error),
+    /// Reading a table failed.
+    #[error("reading the table {table}: {}", with_hint(.error))]
+    Table {
+        /// The table's name.
+        table: String,
+        /// SQLite's error.
+        error: rusqlite::Error,
+    },
     /// Writing the dump failed.
     #[error("{0}")]
     Io(#[from] io::Error),
+}
+
+/// What follows the output of a dump that has failed for this reason.
+pub(crate) fn failure_line(why: &str) -> String {
+    let cause = why.chars().take(MAX_CAUSE_CHARS).map(|c| if c.is_control() { ' ' } else { c });
+    format!("\n{FAILURE_PREFIX}{}\n", String::from_iter(cause))
 }
 
 /// The first of these names that is not a table or view of the database.
@@ -41,8 +62,10 @@ pub(crate) fn first_missing_table<'a>(
 }
 
 /// Writes the script; with `tables`, only for those tables and their indexes, triggers and shadow tables. The
-/// connection must be in a transaction, so that all queries read the same state.
+/// connection must be in a transaction, so that all queries read the same state, and must not be used afterwards.
 pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) -> Result<(), DumpError> {
+    // SQLite opens no table without the collations of its key, which only the app may have. A scan never calls them.
+    connection.collation_needed(|connection, name| connection.create_collation(name, str::cmp))?;
     let shadows = if tables.is_empty() { Vec::new() } else { shadow_tables(connection, tables)? };
     let is_selected = |name: &str| {
         tables.is_empty() || tables.iter().chain(&shadows).any(|table| table.eq_ignore_ascii_case(name))
@@ -61,21 +84,23 @@ pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) ->
     let tables_in_order = "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql IS NOT NULL \
                  ORDER BY tbl_name = 'sqlite_sequence', rowid";
     for (name, sql) in names_and_sql(connection, tables_in_order)? {
-        if !is_selected(&name) {
-            continue;
-        }
         let lower = name.to_ascii_lowercase();
         if lower == "sqlite_sequence" {
-            // `sqlite_sequence` remains, empty, after the last table with AUTOINCREMENT is dropped.
-            if tables.is_empty() && has_autoincrement(connection)? {
+            if !tables.is_empty() {
+                write_counters(connection, is_selected, out)?;
+            } else if has_autoincrement(connection)? {
                 out.write_all(b"DELETE FROM sqlite_sequence;\n")?;
                 write_rows(connection, &name, out)?;
             }
             continue;
         }
-        if lower.starts_with("sqlite_stat") {
+        if !is_selected(&name) {
+            continue;
+        }
+        if lower == "sqlite_stat1" {
             out.write_all(b"ANALYZE sqlite_schema;\n")?;
         } else if lower.starts_with("sqlite_") {
+            // This also skips the query planner's samples in `sqlite_stat4`, a table that most builds of SQLite lack.
             continue;
         } else if is_virtual(&sql) {
             // A virtual table's content is in its shadow tables, which are dumped like ordinary tables.
@@ -92,7 +117,7 @@ pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) ->
             out.write_all(b");\n")?;
             continue;
         } else {
-            write_statement(&sql, out)?;
+            write_definition(&name, &sql, out)?;
         }
         write_rows(connection, &name, out)?;
     }
@@ -101,7 +126,7 @@ pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) ->
                 ORDER BY CASE type WHEN 'view' THEN 0 WHEN 'index' THEN 1 ELSE 2 END, rowid";
     for (name, sql) in names_and_sql(connection, other_objects)? {
         if is_selected(&name) {
-            write_statement(&sql, out)?;
+            write_definition(&name, &sql, out)?;
         }
     }
     if writable {
@@ -117,7 +142,7 @@ fn names_and_sql(connection: &Connection, sql: &str) -> rusqlite::Result<Vec<(St
     statement.query_map([], pair)?.collect()
 }
 
-/// Whether any table may use AUTOINCREMENT.
+/// Whether any table may use AUTOINCREMENT. `sqlite_sequence` remains, empty, after the last one is dropped.
 fn has_autoincrement(connection: &Connection) -> rusqlite::Result<bool> {
     let find =
         "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE type = 'table' AND sql LIKE '%autoincrement%')";
@@ -130,6 +155,27 @@ fn is_virtual(sql: &[u8]) -> bool {
         && words.next().is_some_and(|word| word.eq_ignore_ascii_case(b"virtual"))
 }
 
+/// Writes the statement that creates a table or a view, or one of its indexes or triggers.
+fn write_definition(table: &str, sql: &[u8], out: &mut impl Write) -> io::Result<()> {
+    // A `sqlite3` that has loaded the extension already has its tables.
+    if extensions::creates(table) {
+        write_statement(&if_not_exists(sql), out)
+    } else {
+        write_statement(sql, out)
+    }
+}
+
+/// Adds `IF NOT EXISTS` to a statement of the schema, whose first words SQLite has normalized.
+fn if_not_exists(sql: &[u8]) -> Vec<u8> {
+    for kind in ["TABLE", "VIEW", "INDEX", "UNIQUE INDEX", "TRIGGER"] {
+        let start = format!("CREATE {kind} ");
+        if let Some(rest) = sql.strip_prefix(start.as_bytes()) {
+            return [start.as_bytes(), b"IF NOT EXISTS ", rest].concat();
+        }
+    }
+    sql.to_vec()
+}
+
 /// Writes a statement of the schema. An open comment at its end must not hide the next statement.
 fn write_statement(sql: &[u8], out: &mut impl Write) -> io::Result<()> {
     let mut splitter = Splitter::default();
@@ -140,16 +186,28 @@ fn write_statement(sql: &[u8], out: &mut impl Write) -> io::Result<()> {
 
 /// Writes the rows of a table, without generated columns.
 fn write_rows(connection: &Connection, table: &str, out: &mut impl Write) -> Result<(), DumpError> {
-    let mut columns = connection.prepare("SELECT name FROM pragma_table_info(?) ORDER BY cid")?;
-    let columns: Vec<String> =
-        columns.query_map([table], |row| row.get::<_, String>(0))?.collect::<Result<_, _>>()?;
-    let list: Vec<String> = columns.iter().map(|name| identifier(name)).collect();
-    let insert = format!("INSERT INTO {} VALUES(", identifier(table));
-    let select = format!("SELECT {} FROM {}", list.join(","), identifier(table));
-    let mut select = connection.prepare(&select)?;
-    let mut rows = select.query([])?;
-    while let Some(row) = rows.next()? {
-        out.write_all(insert.as_bytes())?;
+    let failed = |error| DumpError::Table { table: table.to_owned(), error };
+    let Layout { columns, hidden_rowid } = Layout::of(connection, table).map_err(failed)?;
+    let (name, list) = (identifier(table), columns.join(","));
+    let insert = format!("INSERT INTO {name} VALUES(");
+    // An index could return the rows in another order.
+    let select = match hidden_rowid {
+        Some(rowid) => format!("SELECT {list},{rowid} FROM {name} NOT INDEXED ORDER BY {rowid}"),
+        None => format!("SELECT {list} FROM {name} NOT INDEXED"),
+    };
+    let mut select = connection.prepare(&select).map_err(failed)?;
+    let mut rows = select.query([]).map_err(failed)?;
+    // The rowid that a load would give the next row.
+    let mut next_rowid = 1;
+    while let Some(row) = rows.next().map_err(failed)? {
+        let rowid = if hidden_rowid.is_some() { row.get(columns.len())? } else { next_rowid };
+        match hidden_rowid {
+            Some(column) if rowid != next_rowid => {
+                write!(out, "INSERT INTO {name}({column},{list}) VALUES({rowid},")?;
+            }
+            _ => out.write_all(insert.as_bytes())?,
+        }
+        next_rowid = i64::saturating_add(rowid, 1);
         for column in 0..columns.len() {
             if column > 0 {
                 out.write_all(b",")?;
@@ -157,6 +215,71 @@ fn write_rows(connection: &Connection, table: &str, out: &mut impl Write) -> Res
             write_value(row.get_ref(column)?, out)?;
         }
         out.write_all(b");\n")?;
+    }
+    Ok(())
+}
+
+/// What a dump saves of each row of a table.
+struct Layout {
+    /// The quoted names of the columns that aren't generated.
+    columns: Vec<String>,
+    /// A name for the rowid. `None` if there is no rowid, if a column is its alias, or if no statement can have it beside
+    /// the columns, which take all of its names or are as many as SQLite allows.
+    hidden_rowid: Option<&'static str>,
+}
+
+impl Layout {
+    fn of(connection: &Connection, table: &str) -> rusqlite::Result<Layout> {
+        let (mut columns, mut names) = (Vec::new(), vec!["rowid", "_rowid_", "oid"]);
+        let (mut has_key, mut has_key_index, mut is_without_rowid) = (false, false, false);
+        connection.pragma(Some("main"), "table_xinfo", table, |column| {
+            let name: String = column.get("name")?;
+            names.retain(|free| !free.eq_ignore_ascii_case(&name));
+            has_key |= column.get::<_, bool>("pk")?;
+            if !column.get::<_, bool>("hidden")? {
+                columns.push(identifier(&name));
+            }
+            Ok(())
+        })?;
+        connection.pragma(Some("main"), "index_list", table, |index| {
+            has_key_index |= index.get_ref("origin")?.as_str()? == "pk";
+            Ok(())
+        })?;
+        // Of all tables, only those without rowids count as indexes.
+        connection.pragma(Some("main"), "index_info", table, |_| {
+            is_without_rowid = true;
+            Ok(())
+        })?;
+        // Any other primary key has an index, even `INTEGER PRIMARY KEY DESC`.
+        let has_alias = has_key && !has_key_index;
+        // Nothing refers to the rowids of SQLite's own tables, and the target may have rows in them.
+        let is_hidden = !has_alias && !is_without_rowid && !table.starts_with("sqlite_");
+        let fits = columns.len() < connection.limit(Limit::SQLITE_LIMIT_COLUMN)? as usize;
+        let hidden_rowid = if is_hidden && fits { names.first().copied() } else { None };
+        Ok(Layout { columns, hidden_rowid })
+    }
+}
+
+/// Writes the AUTOINCREMENT counters of the selected tables, and leaves the target's others alone.
+fn write_counters(
+    connection: &Connection,
+    is_selected: impl Fn(&str) -> bool,
+    out: &mut impl Write,
+) -> Result<(), DumpError> {
+    let mut select =
+        connection.prepare("SELECT CAST(name AS TEXT), seq FROM sqlite_sequence WHERE name NOTNULL")?;
+    let mut rows = select.query([])?;
+    while let Some(row) = rows.next()? {
+        let table: String = row.get(0)?;
+        if is_selected(&table) {
+            out.write_all(b"DELETE FROM sqlite_sequence WHERE name=")?;
+            text(table.as_bytes(), out)?;
+            out.write_all(b";\nINSERT INTO sqlite_sequence VALUES(")?;
+            text(table.as_bytes(), out)?;
+            out.write_all(b",")?;
+            write_value(row.get_ref(1)?, out)?;
+            out.write_all(b");\n")?;
+        }
     }
     Ok(())
 }
@@ -215,6 +338,8 @@ fn write_blob(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    mod random;
+
     use super::*;
     use crate::backup::script;
     use crate::backup::stop::Stop;
@@ -314,6 +439,19 @@ mod tests {
         assert_eq!(open().query_row(find, [], |row| row.get(0)), Ok(1));
         let script = String::from_utf8(sql).unwrap();
         assert!(!script.contains("words_more") && !script.contains("plain"), "{script}");
+    }
+
+    #[test]
+    fn a_table_with_the_most_columns_round_trips() {
+        let from = Connection::open_in_memory().unwrap();
+        let columns = Vec::from_iter((0..2000).map(|n| format!("c{n}"))).join(",");
+        from.execute_batch(&format!("CREATE TABLE t({columns}); INSERT INTO t(rowid, c1999) VALUES (5, 7)"))
+            .unwrap();
+        let mut sql = Vec::new();
+        dump(&from, &[], &mut sql).unwrap();
+        let mut to = Connection::open_in_memory().unwrap();
+        script::run(&mut to, sql.as_slice(), &Stop::after(Duration::from_secs(600))).unwrap();
+        assert_eq!(to.query_row("SELECT c1999 FROM t", [], |row| row.get(0)), Ok(7));
     }
 
     #[test]

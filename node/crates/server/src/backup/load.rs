@@ -292,7 +292,7 @@ impl ScriptResult {
 #[derive(Debug)]
 pub(crate) struct Ready {
     _dir: TempDir,
-    path: PathBuf,
+    pub(super) path: PathBuf,
     pub page_size: PageSize,
     /// The script's result, if the file was built from a script.
     pub written: Option<ScriptResult>,
@@ -417,7 +417,8 @@ fn build_from_script(
     stop: &Stop,
 ) -> Result<ScriptResult, LoadError> {
     let available = free_disk_bytes(into.parent().unwrap_or(into))? / (SPACE_FACTOR + 1);
-    let mut connection = open_staged(into)?;
+    let scratch = into.with_extension("scratch");
+    let mut connection = open_staged(&scratch)?;
     let max_pages = available / u64::from(page_size.get()) + 1;
     // The file needn't survive a crash. But it needs a journal, as ROLLBACK TO has no effect without one.
     let setup =
@@ -426,15 +427,17 @@ fn build_from_script(
     let script = BufReader::new(File::open(script)?);
     // The dump of an empty database has a COMMIT; one that was cut off before its BEGIN doesn't.
     let has_commit = script::run_with(&mut connection, script, replaces, stop).map_err(script_error)?;
-    if replaces && !has_commit && into.metadata()?.len() <= page_size.get().into() {
+    if replaces && !has_commit && scratch.metadata()?.len() <= page_size.get().into() {
         return Err(LoadError::Corrupt("truncated: the script has neither a table nor a COMMIT".into()));
     }
     let written = ScriptResult::of(&connection);
     stop.watch(&mut connection).map_err(sqlite("writing a file"))?;
-    // If the script created no table, the file is still empty; VACUUM writes its first page.
+    // This applies the script's `auto_vacuum`, and writes the first page of an empty database. Without INTO, it would
+    // change the rowids of tables that have no index.
     connection
-        .execute_batch("PRAGMA journal_mode=OFF; VACUUM")
+        .execute("VACUUM INTO ?", [into.to_string_lossy()])
         .map_err(sqlite_or_stopped("writing a file", stop))?;
+    std::fs::remove_file(scratch)?;
     Ok(written)
 }
 

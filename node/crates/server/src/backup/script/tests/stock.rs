@@ -1,10 +1,8 @@
 //! Random scripts must produce the same database as they do in the installed `sqlite3` shell.
 
-#[path = "../../../../../../../tests/src/skip.rs"]
-mod skip;
-
 use crate::backup::script::run;
 use crate::backup::stop::Stop;
+use crate::skip;
 use proptest::prelude::*;
 use rusqlite::Connection;
 use std::io::Write as _;
