@@ -160,10 +160,10 @@ fn a_virtual_table_is_compared_by_its_shadow_tables() {
     assert_eq!(warnings, "quire: warning: there is no table ntoes in either state\n");
 }
 
-#[test]
-fn a_table_is_compared_beside_a_view_that_the_nodes_sqlite_cannot_parse() {
+/// Creates the table `t`, inserts `'milk'`, and runs `quire db diff --table t`.
+fn diff_beside_unparsable_view(create: &str) -> std::process::Output {
     let archived = Archived::start(&[]);
-    let at = archived.write("CREATE TABLE t(body)").to_string();
+    let at = archived.write(create).to_string();
     let node = archived.fixture.leader();
     let mut app = archived.fixture.app(node);
     let uri = uri(&archived.fixture.test.node(node).database("main"));
@@ -173,7 +173,18 @@ fn a_table_is_compared_beside_a_view_that_the_nodes_sqlite_cannot_parse() {
     app.rows("INSERT INTO now.sqlite_schema VALUES ('view', 'v', 'v', 0, 'CREATE VIEW v AS LATER SYNTAX')")
         .unwrap();
     let flags = ["--db", "main", "--table", "t", "--from", &at, "--http-addr", archived.address(node)];
-    let diff = quire(&[&["db", "diff"], &flags[..]].concat());
+    quire(&[&["db", "diff"], &flags[..]].concat())
+}
+
+#[test]
+fn a_table_is_compared_beside_a_view_that_the_nodes_sqlite_cannot_parse() {
+    let diff = diff_beside_unparsable_view("CREATE TABLE t(body)");
+    assert!(String::from_utf8_lossy(&diff.stdout).contains("'milk'"), "{diff:?}");
+}
+
+#[test]
+fn a_virtual_table_is_compared_beside_a_view_that_the_nodes_sqlite_cannot_parse() {
+    let diff = diff_beside_unparsable_view("CREATE VIRTUAL TABLE t USING fts5(body)");
     assert!(String::from_utf8_lossy(&diff.stdout).contains("'milk'"), "{diff:?}");
 }
 

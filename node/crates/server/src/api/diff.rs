@@ -81,10 +81,11 @@ fn check_tables(lookup: &TableLookup, database: &str) -> Result<(), String> {
 
 fn describe_tables(diff: &Diff, lookup: &TableLookup) -> rusqlite::Result<Value> {
     let mut shadows = BTreeSet::new();
-    // Ordinary tables are compared by their pages, even if SQLite can't parse the rest of the schema.
     if !lookup.virtual_tables.is_empty() {
         for state in [diff.from(), diff.to()] {
             let connection = state.connect()?;
+            // This makes SQLite ignore the objects that it can't parse. The state is read-only.
+            connection.pragma_update(None, "writable_schema", true)?;
             extensions::load(&connection)?;
             shadows.extend(shadow_tables(&connection, &lookup.virtual_tables)?);
         }
