@@ -14,10 +14,12 @@
 
 use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
+use super::revert_job::RevertWork;
 use super::{Params, body, revert_job};
 use crate::backup::load::{self, Overwrite};
-use crate::backup::revert::{self, EARLIER, Policy, Reverted};
+use crate::backup::revert::{self, EARLIER, Policy, RevertError, RevertReport, Reverted};
 use crate::backup::revert_job::RevertJob;
+use crate::backup::stop::Stop;
 use axum::extract::State;
 use axum::response::IntoResponse as _;
 use quire_node_archive::history::point_in_time::rfc3339;
@@ -25,6 +27,7 @@ use quire_node_archive::history::view::HistoricalView;
 use quire_node_engine::cluster::catalog;
 use quire_node_engine::db::database::Database;
 use quire_node_engine::gate::own::WriteTarget;
+use rusqlite::Connection;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use tracing::info;
@@ -84,9 +87,7 @@ async fn run_tables(State(api): ApiState, params: &Params, is_preview: bool) -> 
     let database = catalog::open(&api.node, &name, false, None).await?;
     let policy = Policy { force: params.flag("force"), ..Policy::default() };
     let job = RevertJob { states: vec![(EARLIER, view.clone())], policy, is_preview };
-    let reverted = revert_job::run(&api, &permit, &database, job, timeout, move |db, policy, _| {
-        revert::revert_tables(db, &tables, policy)
-    });
+    let reverted = revert_job::run(&api, &permit, &database, job, timeout, TableRevert(tables));
     let (report, commit) = match reverted.await? {
         Ok(report) => report,
         Err(refusal) => return Ok(refusal.into_response()),
@@ -99,6 +100,21 @@ async fn run_tables(State(api): ApiState, params: &Params, is_preview: bool) -> 
     (response["tables"], response["notes"]) =
         (report.tables.iter().map(table).collect(), json!(report.notes));
     Ok(body(&response, params.flag("pretty")))
+}
+
+/// A revert of the tables with these names.
+struct TableRevert(Vec<String>);
+
+impl RevertWork for TableRevert {
+    type Report = RevertReport<Reverted>;
+
+    fn tables(&self, _: &mut Connection, _: &Stop) -> Result<Vec<String>, RevertError> {
+        Ok(self.0.clone())
+    }
+
+    fn run(&self, db: &mut Connection, policy: &Policy, _: &Stop) -> Result<Self::Report, RevertError> {
+        revert::revert_tables(db, &self.0, policy)
+    }
 }
 
 fn response(database: &Arc<Database>, view: &HistoricalView, commit: Option<u64>) -> Value {

@@ -35,21 +35,33 @@ impl IntoResponse for RevertError {
     }
 }
 
+/// An undo, or a revert of tables.
+pub(super) trait RevertWork: Send + Sync + 'static {
+    type Report: Send + 'static;
+
+    /// The tables that [`Self::run`] is expected to write. Called without the write lock.
+    fn tables(&self, db: &mut Connection, stop: &Stop) -> Result<Vec<String>, RevertError>;
+
+    /// Called in a write transaction.
+    fn run(&self, db: &mut Connection, policy: &Policy, stop: &Stop) -> Result<Self::Report, RevertError>;
+}
+
 /// Runs a job, and reruns it whenever its checks need the history of more keys. Also returns the commit's log index.
-pub(super) async fn run<T: Send + 'static>(
+pub(super) async fn run<W: RevertWork>(
     api: &Api,
     permit: &LoadPermit,
     database: &Arc<Database>,
     mut job: RevertJob,
     timeout: Duration,
-    work: impl Fn(&mut Connection, &Policy, &Stop) -> Result<T, RevertError> + Send + Sync + 'static,
-) -> Result<Result<(T, Option<u64>), RevertError>, Refused> {
+    work: W,
+) -> Result<Result<(W::Report, Option<u64>), RevertError>, Refused> {
     let (work, started) = (Arc::new(work), Instant::now());
     let remaining = || timeout.saturating_sub(started.elapsed());
     loop {
         let work = work.clone();
         let attempt = permit.write(database, remaining(), move |target, stop| {
-            let result = job.run(target, stop, |db, policy| work(db, policy, stop))?;
+            let result =
+                job.run(target, stop, |db| work.tables(db, stop), |db, policy| work.run(db, policy, stop))?;
             Ok((result.map(|report| (report, target.last_commit())), job))
         });
         let result;

@@ -11,18 +11,23 @@
 
 use super::common::{self, ApiState};
 use super::refused::HttpResult;
+use super::revert_job::RevertWork;
 use super::{Params, body, revert_job};
-use crate::backup::revert::{self, EARLIER, Policy, RevertError, RevertReport, Selection, UNTIL, Undone};
+use crate::backup::revert::{
+    self, ChangeSource, EARLIER, Policy, RevertError, RevertReport, Selection, UNTIL, Undone,
+};
 use crate::backup::revert_job::RevertJob;
-use crate::backup::stop::{RowBudget, RowUse};
+use crate::backup::stop::{RowBudget, RowUse, Stop};
 use axum::extract::State;
 use axum::response::IntoResponse as _;
+use quire_node_archive::history::changes::ChangeFilter;
 use quire_node_archive::history::diff::Diff;
 use quire_node_archive::history::paired::key_text;
 use quire_node_archive::history::point_in_time::PointInTime;
 use quire_node_engine::cluster::catalog;
 use quire_node_rowdiff::{Change, Pair, ScanControl};
 use quire_vfs::format::transaction::TxnId;
+use rusqlite::Connection;
 use serde_json::{Value, json};
 use tracing::info;
 
@@ -47,25 +52,8 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     let job = RevertJob { states: vec![(EARLIER, from.clone()), (UNTIL, to.clone())], policy, is_preview };
     let diff = Diff::new(from, to).await?;
     let database = catalog::open(&api.node, &name, false, None).await?;
-    let undone = revert_job::run(&api, &permit, &database, job, timeout, move |db, policy, stop| {
-        let budget = RowBudget::new(RowUse::Compare, || stop.check_cancelled());
-        let changes = |visit: &mut dyn FnMut(&Pair, Option<&Change>) -> ScanControl| {
-            diff.changes(&budget, &mut |pair, change| Ok(visit(pair, change))).map(drop)
-        };
-        let has_row = |pair: &Pair, change: &Change| filter.has(pair, change);
-        let rows = (!filter.key.is_empty()).then_some(&has_row as _);
-        let mut report = revert::undo(db, &changes, Selection { tables: &filter.tables, rows }, policy)?;
-        match group_commit_warning(requests, &report) {
-            Some(warning) if is_confirmed => {
-                report.notes.insert(0, format!("Commit {undone_index} {warning}."))
-            }
-            Some(warning) => {
-                return Err(RevertError::GroupCommit(format!("commit {undone_index} {warning}")));
-            }
-            None => {}
-        }
-        Ok(report)
-    });
+    let work = UndoWork { diff, filter, index: undone_index, requests, is_confirmed };
+    let undone = revert_job::run(&api, &permit, &database, job, timeout, work);
     let (mut report, commit) = match Box::pin(undone).await? {
         Ok(report) => report,
         Err(refusal) => return Ok(refusal.into_response()),
@@ -83,6 +71,50 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     let tables: Vec<Value> = report.tables.iter().map(table).collect();
     let response = json!({ "database": name, "index": index, "commit": commit, "changes": report.has_changes, "tables": tables, "notes": report.notes });
     Ok(body(&response, params.flag("pretty")))
+}
+
+struct UndoWork {
+    diff: Diff,
+    filter: ChangeFilter,
+    /// The last commit to undo, and the number of HTTP requests that share it.
+    index: u64,
+    requests: u16,
+    is_confirmed: bool,
+}
+
+impl UndoWork {
+    fn with_changes<T>(&self, stop: &Stop, work: impl FnOnce(ChangeSource<'_>, Selection<'_>) -> T) -> T {
+        let budget = RowBudget::new(RowUse::Compare, || stop.check_cancelled());
+        let changes = |visit: &mut dyn FnMut(&Pair, Option<&Change>) -> ScanControl| {
+            self.diff.changes(&budget, &mut |pair, change| Ok(visit(pair, change))).map(drop)
+        };
+        let has_row = |pair: &Pair, change: &Change| self.filter.has(pair, change);
+        let rows = (!self.filter.key.is_empty()).then_some(&has_row as _);
+        work(&changes, Selection { tables: &self.filter.tables, rows })
+    }
+}
+
+impl RevertWork for UndoWork {
+    type Report = RevertReport<Undone>;
+
+    fn tables(&self, db: &mut Connection, stop: &Stop) -> Result<Vec<String>, RevertError> {
+        self.with_changes(stop, |changes, selection| revert::tables_to_write(db, changes, selection))
+    }
+
+    fn run(&self, db: &mut Connection, policy: &Policy, stop: &Stop) -> Result<Self::Report, RevertError> {
+        let mut report =
+            self.with_changes(stop, |changes, selection| revert::undo(db, changes, selection, policy))?;
+        match group_commit_warning(self.requests, &report) {
+            Some(warning) if self.is_confirmed => {
+                report.notes.insert(0, format!("Commit {} {warning}.", self.index))
+            }
+            Some(warning) => {
+                return Err(RevertError::GroupCommit(format!("commit {} {warning}", self.index)));
+            }
+            None => {}
+        }
+        Ok(report)
+    }
 }
 
 /// Describes what an undo reverses, if that may be the work of several requests. A commit doesn't record which request

@@ -4,6 +4,7 @@ pub(crate) mod app;
 pub mod convert;
 pub mod dump;
 pub mod import;
+pub(crate) mod indexes;
 pub mod input;
 pub mod load;
 pub(crate) mod revert;

@@ -1,5 +1,5 @@
-//! Runs an undo or a revert of tables on a replicated database: attaches the earlier states, takes the write lock,
-//! and reads the history of keys when the checks need it.
+//! Runs an undo or a revert of tables on a replicated database: attaches and checks the earlier states, takes the
+//! write lock, and reads the history of keys when the checks need it.
 
 use super::load::{LoadError, WRITE_LOCK_TIMEOUT, connect_to_edit, sqlite, write_failure};
 use super::revert::{KeyHistory, Policy, RevertError};
@@ -21,11 +21,13 @@ pub(crate) struct RevertJob {
 }
 
 impl RevertJob {
-    /// Runs `work` in a write transaction. Blocks. If the inner result is an error, nothing was changed.
+    /// Runs `work` in a write transaction. Before that, it checks the earlier state of the `tables` that `work` is
+    /// expected to write. Blocks. If the inner result is an error, nothing was changed.
     pub(crate) fn run<T>(
-        &self,
+        &mut self,
         target: &WriteTarget,
         stop: &Stop,
+        tables: impl FnOnce(&mut Connection) -> Result<Vec<String>, RevertError>,
         work: impl FnOnce(&mut Connection, &Policy) -> Result<T, RevertError>,
     ) -> Result<Result<T, RevertError>, LoadError> {
         let (mut db, gate_log) = connect_to_edit(target)?;
@@ -34,10 +36,14 @@ impl RevertJob {
         }
         db.busy_timeout(WRITE_LOCK_TIMEOUT).map_err(sqlite("beginning to write"))?;
         // The rows were valid in the earlier state, and CHECK constraints may need the app's functions.
-        db.execute_batch("PRAGMA foreign_keys=OFF; PRAGMA ignore_check_constraints=ON; BEGIN IMMEDIATE")
+        db.execute_batch("PRAGMA foreign_keys=OFF; PRAGMA ignore_check_constraints=ON")
             .map_err(|error| write_failure(&error, gate_log.take()))?;
         stop.watch(&mut db).map_err(sqlite("beginning to write"))?;
-        let report = match work(&mut db, &self.policy) {
+        let checked = tables(&mut db).and_then(|tables| Ok(self.policy.earlier.run(&db, &tables)?));
+        if checked.is_ok() {
+            db.execute_batch("BEGIN IMMEDIATE").map_err(|error| write_failure(&error, gate_log.take()))?;
+        }
+        let report = match checked.and_then(|()| work(&mut db, &self.policy)) {
             Ok(report) => report,
             Err(error) => {
                 return match (stop.reason(), gate_log.take().outcome) {

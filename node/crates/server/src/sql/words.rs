@@ -89,6 +89,32 @@ impl<'a> Iterator for Words<'a> {
     }
 }
 
+/// The expressions of the generated columns in a `CREATE TABLE`, in their order. SQLite has no pragma for them.
+pub(crate) fn generated_expressions(sql: &str) -> Vec<&str> {
+    let (mut words, mut expressions) = (Words(sql.as_bytes()), Vec::new());
+    let (mut depth, mut start, mut follows_as) = (0, None, false);
+    while let Some(word) = words.next() {
+        let end = sql.len() - words.0.len();
+        match word {
+            Word::Symbol(b'(') => {
+                depth += 1;
+                if depth == 2 && follows_as {
+                    start = Some(end);
+                }
+            }
+            Word::Symbol(b')') => {
+                depth -= 1;
+                if depth == 1 {
+                    expressions.extend(start.take().map(|start| &sql[start..end - 1]));
+                }
+            }
+            _ => {}
+        }
+        follows_as = word.is("as");
+    }
+    expressions
+}
+
 /// Whether a request with this statement needs a connection of its own, in autocommit mode: the statement can't run in
 /// a transaction, or would affect later requests. A false negative makes the guard deny the statement; a false positive
 /// only makes the request slower.

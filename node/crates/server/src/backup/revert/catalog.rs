@@ -7,6 +7,7 @@ use quire_node_rowdiff::schema::value;
 use rusqlite::{Connection, Error, OptionalExtension as _, Result, ffi};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
+use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::ops::Range;
 
 /// A set of table names. SQLite ignores their ASCII case.
@@ -136,6 +137,12 @@ pub(super) fn column_list(prefix: &str, columns: &[String]) -> String {
 
 pub(super) fn values(row: &rusqlite::Row<'_>, columns: Range<usize>) -> Result<Vec<Value>> {
     columns.map(|at| row.get_ref(at).map(value)).collect()
+}
+
+pub(super) fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
 }
 
 /// Formats a key for a message.

@@ -13,23 +13,16 @@
 //! 3. of those, the keys that some commit since the earlier state has vacated, by deleting or changing them
 //!    ([`KeyHistory`]).
 
-use super::catalog::{self, Columns, TableNames, column_list, display_key, is_sql_error, values};
+use super::catalog::{self, Columns, TableNames, column_list, display_key, hash, is_sql_error, values};
 use super::{EARLIER, FailedCheck, MAIN, RevertError};
 use crate::sql::keywords::identifier;
 use quire_node_rowdiff::{Change, Pair, Row, Table, Value};
 use rusqlite::{Connection, Result};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::hash::{DefaultHasher, Hash, Hasher as _};
 
 /// The maximum number of orphans, changed parents or vacated keys held in memory. Above it, the checks refuse the
 /// change.
 const MAX_TRACKED: usize = 4_000_000;
-
-fn hash(value: impl Hash) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    value.hash(&mut hasher);
-    hasher.finish()
-}
 
 /// The columns of a table that a foreign key refers to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

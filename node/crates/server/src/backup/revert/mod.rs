@@ -15,10 +15,12 @@
 //! | `foreign_keys` | no row loses its parent, or gets another one through a reused key |
 //! | `virtual_tables` | full-text indexes match their content; shadow tables are never mixed |
 //! | `triggers` | views and triggers still compile; what triggers write |
+//! | `derived` | the node's collations and functions corrupt no index or generated column |
 //! | `catalog` | queries about a schema |
 
 mod catalog;
 mod checks;
+mod derived;
 mod foreign_keys;
 mod rows;
 mod tables;
@@ -28,10 +30,11 @@ mod triggers;
 mod undo;
 mod virtual_tables;
 
+pub(crate) use derived::EarlierChecks;
 pub(crate) use foreign_keys::{KeyHistory, ParentKey};
 pub(crate) use rows::Undone;
 pub(crate) use tables::{Reverted, revert_tables};
-pub(crate) use undo::{Selection, undo};
+pub(crate) use undo::{ChangeSource, Selection, tables_to_write, undo};
 pub(crate) use virtual_tables::shadow_tables;
 
 use quire_node_rowdiff::RowsError;
@@ -43,12 +46,17 @@ pub(crate) const EARLIER: &str = "was";
 pub(crate) const UNTIL: &str = "until";
 const MAIN: &str = "main";
 
+const MISMATCH: &str = "the node doesn't compare text or compute values as the app does";
+const MISMATCH_REMEDY: &str = "start the nodes with the same SQLite extensions as the app (--load-extension), revert the \
+    whole database, or let the app copy the rows from a fork";
+
 /// Determines which changes the checks accept.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Policy {
     /// Whether to override the errors for which [`RevertError::can_force`] is true.
     pub force: bool,
     pub history: KeyHistory,
+    pub earlier: EarlierChecks,
 }
 
 impl Policy {
@@ -126,6 +134,8 @@ pub(crate) enum RevertError {
         with_hint(.error)
     )]
     Object { kind: String, name: String, error: rusqlite::Error },
+    #[error("{MISMATCH}, and would corrupt {0}; {MISMATCH_REMEDY}")]
+    Mismatch(String),
     #[error("{0}; {remedy}", remedy = .0.remedy())]
     Check(FailedCheck),
     #[error("{0}; confirm that, or limit the undo to one row")]
@@ -164,6 +174,10 @@ pub(crate) enum FailedCheck {
     UndoneTwice { writer: String, table: String },
     #[error("{0} has no key, and a VACUUM since may have renumbered its rows")]
     Renumbered(String),
+    #[error("{MISMATCH}, and might corrupt {0}")]
+    Unverified(String),
+    #[error("{MISMATCH}, and might fail to find row {key} of {table}")]
+    UnverifiedSearch { table: String, key: String },
 }
 
 impl FailedCheck {
@@ -187,6 +201,7 @@ impl FailedCheck {
             Self::Renumbered(_) => {
                 "take the rows from a fork of the database, or force the change if there was no VACUUM".into()
             }
+            Self::Unverified(_) | Self::UnverifiedSearch { .. } => MISMATCH_REMEDY.into(),
         }
     }
 }

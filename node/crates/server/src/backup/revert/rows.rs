@@ -80,6 +80,10 @@ pub(super) struct UndoTarget {
     own_writes: Option<(RandomState, HashSet<u64>)>,
     /// The number of rows that were restored with a new rowid.
     pub(super) relocated: u64,
+    /// Whether the primary key's collation may differ from the app's.
+    pub(super) has_suspect_key: bool,
+    /// Such a key, for which a search has found no row, or one with other text.
+    pub(super) unmatched_key: Option<String>,
     pub(super) undone: Undone,
     pub(super) insertions: UndoProgress,
     pub(super) deletions: UndoProgress,
@@ -160,6 +164,8 @@ impl UndoTarget {
             position: 0,
             own_writes,
             relocated: 0,
+            has_suspect_key: false,
+            unmatched_key: None,
             undone,
             insertions: UndoProgress::default(),
             deletions: UndoProgress::default(),
@@ -214,6 +220,9 @@ impl UndoTarget {
             return Ok(());
         }
         let Some(row) = change.after.as_ref().or(change.before.as_ref()) else { return Ok(()) };
+        if self.has_suspect_key && !self.is_search_exact(db, step, change, row)? {
+            self.unmatched_key = Some(display_key(&self.key(row)));
+        }
         let result = self.run_step(db, step, change, row)?;
         let blocked = result
             .is_err_and(|reason| reason != SkipReason::AlreadyUndone)
@@ -371,6 +380,25 @@ impl UndoTarget {
     fn find(&self, db: &Connection, row: &Row) -> rusqlite::Result<Option<Vec<Value>>> {
         let (condition, key) = self.condition(row);
         self.select(db, condition, &key)
+    }
+
+    /// Whether the search by key that `step` makes has the same result under any collation. A row that an insertion
+    /// misses would be a duplicate in the key's index, which is checked later.
+    fn is_search_exact(
+        &self,
+        db: &Connection,
+        step: UndoStep,
+        change: &Change,
+        row: &Row,
+    ) -> rusqlite::Result<bool> {
+        if step == UndoStep::Compare && change.after.is_none() {
+            return Ok(true);
+        }
+        let Some(found) = self.find(db, row)? else {
+            return Ok(matches!(step, UndoStep::Insert | UndoStep::Relocate));
+        };
+        let mut key = self.columns.iter().zip(found).filter(|(at, _)| self.table.key.contains(at));
+        Ok(key.all(|(at, value)| value == row.values[*at]))
     }
 
     fn select(

@@ -3,6 +3,7 @@
 
 use super::catalog::{self, Columns, SchemaObject, TableNames, column_list};
 use super::checks::Checks;
+use super::derived::Suspects;
 use super::triggers::Usage;
 use super::virtual_tables::VirtualTable;
 use super::{EARLIER, FailedCheck, MAIN, Policy, RevertError, RevertReport};
@@ -27,11 +28,14 @@ pub(crate) fn revert_tables(
     let names: TableNames = tables.iter().map(|table| table.name.as_str()).collect();
     let (objects, usage) = (catalog::objects(db, MAIN)?, Usage::of_writing(db, &names)?);
     let checks = Checks::begin(db, &names, policy)?;
-    let tables = tables.iter().map(|table| recreate(db, table)).collect::<Result<_, _>>()?;
+    let suspects = Suspects::find(db, &names, &[EARLIER], policy)?;
+    let tables = tables.iter().map(|table| recreate(db, table)).collect::<Result<_, _>>();
+    let (tables, mut notes) = (tables.map_err(|error| suspects.explain(error))?, Vec::new());
+    suspects.verify(db, policy, &mut notes)?;
 
     let usages = [usage, Usage::of_writing(db, &names)?];
     let virtual_tables = VirtualTable::list(db, MAIN)?;
-    let mut notes = checks.finish(db, &TableNames::default())?;
+    notes.extend(checks.finish(db, &TableNames::default())?);
     for stale in virtual_tables.iter().filter(|table| usages.iter().any(|usage| table.is_written(usage))) {
         policy
             .check::<()>(Err(RevertError::Check(FailedCheck::Maintained(stale.name.clone()))), &mut notes)?;

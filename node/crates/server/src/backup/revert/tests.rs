@@ -1,5 +1,6 @@
 //! Undo and revert on plain SQLite files: regression tests here, random schemas in `model`.
 
+mod collations;
 mod model;
 
 use super::*;
@@ -28,6 +29,8 @@ struct History {
     dir: tempfile::TempDir,
     db: Connection,
     states: Vec<Image>,
+    /// Loads the node's extensions.
+    extend_node: fn(&Connection),
 }
 
 impl History {
@@ -35,7 +38,7 @@ impl History {
     fn new(setup: &str) -> History {
         let dir = tempfile::tempdir().unwrap();
         let db = History::connect(&dir);
-        let mut history = History { dir, db, states: Vec::new() };
+        let mut history = History { dir, db, states: Vec::new(), extend_node: |_| {} };
         history.commit(setup);
         history
     }
@@ -88,6 +91,7 @@ impl History {
         let mut policy = Policy { force, ..Policy::default() };
         loop {
             let mut db = History::connect(&self.dir);
+            (self.extend_node)(&db);
             for (schema, state) in [(EARLIER, from), (UNTIL, to)] {
                 let path = self.dir.path().join(schema);
                 std::fs::write(&path, &self.states[state].0).unwrap();

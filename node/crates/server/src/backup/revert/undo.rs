@@ -10,6 +10,7 @@
 
 use super::catalog::{self, SchemaObject, TableNames};
 use super::checks::Checks;
+use super::derived::Suspects;
 use super::rows::{UndoStep, UndoTarget, Undone};
 use super::triggers::{TriggerLog, Usage};
 use super::virtual_tables::{Content, VirtualTable};
@@ -51,18 +52,29 @@ impl Selection<'_> {
     }
 }
 
+/// The tables that an undo would write. This needs no lock, so the list may be outdated by the time of the undo.
+pub(crate) fn tables_to_write(
+    db: &mut Connection,
+    changes: ChangeSource<'_>,
+    selection: Selection<'_>,
+) -> Result<Vec<String>, RevertError> {
+    let undo = Undo::new(db, changes, selection)?;
+    let mut names = undo.find_tables(db)?.names();
+    if selection.is_partial() {
+        names.extend(Usage::of_writing(db, &names)?.written_by_triggers.iter());
+    }
+    Ok(names.iter().chain(undo.reindexed_tables()).map(str::to_owned).collect())
+}
+
 pub(crate) fn undo(
     db: &mut Connection,
     changes: ChangeSource<'_>,
     selection: Selection<'_>,
     policy: &Policy,
 ) -> Result<RevertReport<Undone>, RevertError> {
-    let (earlier, until) = (catalog::objects(db, EARLIER)?, catalog::objects(db, UNTIL)?);
-    let undo = Undo { changes, selection, earlier, until };
-    undo.validate_selection(db)?;
-    let ChangedTables { changed, dropped } = undo.find_tables(db)?;
-    let names: TableNames =
-        changed.iter().map(|table| &table.name).chain(dropped.iter().map(|table| &table.name)).collect();
+    let undo = Undo::new(db, changes, selection)?;
+    let found = undo.find_tables(db)?;
+    let (names, ChangedTables { changed, dropped }) = (found.names(), found);
     let (usage, fires_triggers) = (Usage::of_writing(db, &names)?, selection.is_partial());
     let written = if fires_triggers { usage.written_by_triggers.clone() } else { TableNames::default() };
     let checks = Checks::begin(db, &names.iter().chain(written.iter()).collect(), policy)?;
@@ -106,17 +118,30 @@ pub(crate) fn undo(
         targets.insert(table.name.clone(), UndoTarget::new(db, table, has_triggers, is_logged)?);
     }
     policy.check(undo.check_targets(db, &targets), &mut notes)?;
+    let rebuilt = diverged.iter().map(|index| index.name.as_str());
+    let affected = names.iter().chain(written.iter()).chain(undo.reindexed_tables()).chain(rebuilt).collect();
+    let suspects = Suspects::find(db, &affected, &[MAIN, EARLIER], policy)?;
+    for (table, target) in &mut targets {
+        target.has_suspect_key = suspects.has_primary_key_of(table);
+    }
 
     let log = TriggerLog::start(db, &written)?;
     db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, fires_triggers)?;
     for step in [UndoStep::Compare, UndoStep::Delete, UndoStep::Update, UndoStep::Insert, UndoStep::Relocate]
     {
-        undo.run_pass(db, step, &mut targets)?;
+        undo.run_pass(db, step, &mut targets).map_err(|error| suspects.explain(error))?;
     }
     db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, true)?;
     notes.extend(log.finish(db, |table, action, key| {
         targets.get_mut(table).is_some_and(|target| target.take_own_write(action, key))
     })?);
+
+    let searches = check_searches(&targets);
+    if written.iter().next().is_some() {
+        notes.extend(suspects.tables().map(|table| {
+            format!("Check what triggers have written, as the node may not compare the text of {table} as the app does.")
+        }));
+    }
 
     let is_shadow = |name: &str| unchanged.iter().chain(&diverged).any(|owner| owner.owns(name));
     let moves = check_moved_rows(
@@ -158,7 +183,7 @@ pub(crate) fn undo(
         if catalog::relation(&objects, &table.name).is_some() {
             return Err(RevertError::NameTaken(table.name.clone()));
         }
-        let rows = tables::recreate(db, table)?.rows as u64;
+        let rows = tables::recreate(db, table).map_err(|error| suspects.explain(error))?.rows as u64;
         tables.push(Undone { table: table.name.clone(), rows, ..Undone::default() });
         notes.push(format!("The table {} is restored.", table.name));
     }
@@ -172,6 +197,8 @@ pub(crate) fn undo(
     for index in diverged.iter().filter(|table| table.content == Content::Own) {
         notes.push(index.rebuild(db)?);
     }
+    suspects.verify(db, policy, &mut notes)?;
+    policy.check(searches, &mut notes)?;
     let maintained = match fires_triggers {
         true => written,
         false => unchanged.iter().filter(|_| is_exact).map(|table| &table.name).collect(),
@@ -180,6 +207,16 @@ pub(crate) fn undo(
     // This check comes last, as it reports only a suspicion, and a reused key is the more precise reason.
     policy.check(moves, &mut notes)?;
     Ok(RevertReport { tables, notes, has_changes })
+}
+
+/// Refuses to rely on a search that the node's collations may have misled.
+fn check_searches(targets: &BTreeMap<String, UndoTarget>) -> Result<(), RevertError> {
+    for (table, target) in targets {
+        if let Some(key) = target.unmatched_key.clone() {
+            return Err(RevertError::Check(FailedCheck::UnverifiedSearch { table: table.clone(), key }));
+        }
+    }
+    Ok(())
 }
 
 /// Refuses to undo half of a move. A moved row, or a row whose key changed, appears as an unrelated deletion and
@@ -218,7 +255,34 @@ struct ChangedTables {
     dropped: Vec<SchemaObject>,
 }
 
-impl Undo<'_> {
+impl ChangedTables {
+    fn names(&self) -> TableNames {
+        let changed = self.changed.iter().map(|table| &table.name);
+        changed.chain(self.dropped.iter().map(|table| &table.name)).collect()
+    }
+}
+
+impl<'a> Undo<'a> {
+    fn new(
+        db: &Connection,
+        changes: ChangeSource<'a>,
+        selection: Selection<'a>,
+    ) -> Result<Self, RevertError> {
+        let (earlier, until) = (catalog::objects(db, EARLIER)?, catalog::objects(db, UNTIL)?);
+        let undo = Undo { changes, selection, earlier, until };
+        undo.validate_selection(db)?;
+        Ok(undo)
+    }
+
+    /// The tables for which [`Self::restore_objects`] may build an index.
+    fn reindexed_tables(&self) -> impl Iterator<Item = &str> {
+        let is_restored = |old: &&SchemaObject| {
+            let is_selected = self.selection.rows.is_none() && self.selection.has_table(&old.table);
+            old.kind == "index" && is_selected && !self.until.contains(old)
+        };
+        self.earlier.iter().filter(is_restored).map(|index| index.table.as_str())
+    }
+
     fn validate_selection(&self, db: &Connection) -> Result<(), RevertError> {
         for name in self.selection.tables {
             match tables::find(db, name) {

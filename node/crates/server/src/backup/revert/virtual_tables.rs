@@ -4,7 +4,7 @@
 //! undone commits. Otherwise a full-text index is rebuilt from its content, and for any other virtual table the undo is
 //! refused.
 
-use super::catalog::{self, SchemaObject, TableNames, is_sql_error, values};
+use super::catalog::{self, SchemaObject, TableNames, hash, is_sql_error, values};
 use super::triggers::Usage;
 use super::{MAIN, UNTIL};
 use crate::sql::keywords::identifier;
@@ -99,6 +99,19 @@ impl VirtualTable {
             }
         }
         Ok(true)
+    }
+
+    /// A hash of the rows of all shadow tables.
+    pub(super) fn digest(&self, db: &Connection, schema: &str) -> Result<u64> {
+        let mut digest = 0;
+        for table in self.shadows.iter().map(identifier) {
+            let mut select = db.prepare(&format!("SELECT * FROM {schema}.{table}"))?;
+            let width = select.column_count();
+            for row in select.query_map([], |row| values(row, 0..width))? {
+                digest = hash((digest, row?));
+            }
+        }
+        Ok(digest)
     }
 
     /// Whether a full-text index has exactly the rows of its content. Returns false if that can't be checked.
