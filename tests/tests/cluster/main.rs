@@ -14,6 +14,7 @@ mod behaviour;
 mod bench;
 mod changes;
 mod client_matrix;
+mod collations;
 mod command_line;
 mod conformance;
 mod console;

@@ -27,6 +27,7 @@ use super::sink::{self, BodySink};
 use crate::backup::MAY_MISMATCH;
 use crate::backup::convert::{HeaderBytes, NOT_CONVERTED};
 use crate::backup::dump::{self, DumpError};
+use crate::backup::indexes::reordered_by_vacuum;
 use crate::backup::stop::Stop;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
@@ -75,6 +76,11 @@ enum BackupError {
     NoSpace { need: u64, free: u64 },
     #[error("vacuum failed: {}", with_hint(.0))]
     Vacuum(rusqlite::Error),
+    #[error(
+        "a vacuum would corrupt {0} in the backup, as the node doesn't compare text as the app does; take the backup \
+         without a vacuum"
+    )]
+    Reordered(String),
     #[error("{0} is replaying its log after a restart; try again")]
     Replaying(String),
     #[error("the archive: {0}")]
@@ -94,7 +100,7 @@ enum BackupError {
 impl From<BackupError> for Refused {
     fn from(error: BackupError) -> Refused {
         let status = match error {
-            BackupError::NoSuchTable(_) => StatusCode::BAD_REQUEST,
+            BackupError::NoSuchTable(_) | BackupError::Reordered(_) => StatusCode::BAD_REQUEST,
             BackupError::NoSpace { .. } => StatusCode::INSUFFICIENT_STORAGE,
             // All other errors may be transient.
             _ => StatusCode::SERVICE_UNAVAILABLE,
@@ -374,6 +380,9 @@ fn open(
                 _ => origin.connect()?,
             };
             stop.watch(&mut connection).map_err(BackupError::Vacuum)?;
+            if let Some(index) = reordered_by_vacuum(&connection).map_err(BackupError::Vacuum)? {
+                return Err(BackupError::Reordered(index));
+            }
             // Uses the default VFS, as Quire's VFS would treat the copy as a replicated database.
             let into = format!("file:{}?vfs=unix", quire_node_util::files::uri_path(&path));
             connection.execute("VACUUM INTO ?", [into]).map_err(BackupError::Vacuum)?;

@@ -79,6 +79,7 @@ impl From<LoadError> for Refused {
             LoadError::Empty
             | LoadError::Foreign(_)
             | LoadError::Corrupt(_)
+            | LoadError::Reordered(_)
             | LoadError::Script(_)
             | LoadError::Protected(_)
             | LoadError::Rows(_) => StatusCode::BAD_REQUEST,

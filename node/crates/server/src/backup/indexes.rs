@@ -195,6 +195,42 @@ fn text(row: &Row<'_>, column: &str) -> Result<Option<String>> {
     Ok(row.get_ref(column)?.as_bytes_or_null()?.map(|bytes| String::from_utf8_lossy(bytes).into_owned()))
 }
 
+/// Describes an index that a `VACUUM` on the node would corrupt. It sorts all indexes anew that aren't `BINARY`.
+pub(crate) fn reordered_by_vacuum(db: &Connection) -> Result<Option<String>> {
+    let _snapshot = db.unchecked_transaction()?;
+    for index in StoredIndex::list(db, "main", None)?.iter().filter(|index| index.is_collated()) {
+        if !index.is_sorted(db)? {
+            return Ok(Some(index.describe()));
+        }
+    }
+    Ok(None)
+}
+
+/// The first finding of `PRAGMA quick_check`, unless the app's collations explain it.
+pub(super) fn quick_check(db: &Connection) -> Result<Option<String>> {
+    // SQLite's findings have no codes.
+    const KEY_ORDER: &str = "row not in PRIMARY KEY order for ";
+    // Try a limit of one finding first, as SQLite collects all faults of b-trees in memory. It reports those first.
+    let first: String = db.query_row("PRAGMA quick_check(1)", [], |row| row.get(0))?;
+    if !first.starts_with(KEY_ORDER) {
+        return Ok((first != "ok").then_some(first));
+    }
+    let mut explained = Vec::new();
+    for index in StoredIndex::list(db, "main", None)? {
+        if index.is_table && index.is_collated() && index.is_sorted_where_unambiguous(db)? {
+            explained.push(format!("{KEY_ORDER}{}", index.table));
+        }
+    }
+    let mut check = db.prepare(&format!("PRAGMA quick_check({})", i32::MAX))?;
+    for finding in check.query_map([], |row| row.get(0))? {
+        let finding = finding?;
+        if !explained.contains(&finding) {
+            return Ok(Some(finding));
+        }
+    }
+    Ok(None)
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
@@ -202,5 +238,61 @@ pub(super) mod tests {
     /// Replaces `NOCASE` as sqlean does.
     pub(in crate::backup) fn use_unicode_nocase(db: &Connection) {
         db.create_collation("NOCASE", |a, b| a.to_lowercase().cmp(&b.to_lowercase())).unwrap();
+    }
+
+    /// A database that an app with its own `NOCASE` has written, as the node sees it after `damage` has replaced some
+    /// bytes.
+    fn written_by_app(sql: &str, damage: Option<(&str, &str)>) -> (tempfile::TempDir, Connection) {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("db");
+        let app = Connection::open(&path).unwrap();
+        use_unicode_nocase(&app);
+        app.execute_batch(sql).unwrap();
+        if let Some((old, new)) = damage {
+            let mut bytes = std::fs::read(&path).unwrap();
+            let at = bytes.windows(old.len()).position(|window| window == old.as_bytes()).unwrap();
+            bytes[at..at + new.len()].copy_from_slice(new.as_bytes());
+            std::fs::write(&path, bytes).unwrap();
+        }
+        (dir, Connection::open(path).unwrap())
+    }
+
+    const WORDS: &str = "CREATE TABLE words(k TEXT COLLATE NOCASE, n, v, PRIMARY KEY (k DESC, n)) WITHOUT ROWID;
+        INSERT INTO words VALUES ('éa', 1, NULL), ('Éb', 1, 0), ('ÉA', 2, 0), ('apple', 1, 0), ('berry', 1, 0),
+            ('cherry', 'n1', 0), ('cherry', 'n2', 0)";
+
+    #[test]
+    fn keys_in_the_order_of_the_apps_collation_are_not_corrupt() {
+        let (_dir, db) = written_by_app(WORDS, None);
+        assert_ne!(db.query_row("PRAGMA quick_check", [], |row| row.get(0)), Ok("ok".to_owned()));
+        assert_eq!(quick_check(&db), Ok(None));
+    }
+
+    #[test]
+    fn the_apps_collation_hides_no_corruption() {
+        let sql = format!(
+            "{WORDS}; CREATE TABLE exact(k PRIMARY KEY) WITHOUT ROWID; INSERT INTO exact VALUES ('ö1'), ('ö2')"
+        );
+        for (damage, finding) in [
+            (("apple", "zpple"), "order for words"),
+            (("apple", "BERRY"), "order for words"),
+            (("n1", "n3"), "order for words"),
+            (("ö1", "ü1"), "order for exact"),
+            (("k TEXT COLLATE NOCASE, n, v,", "k COLLATE NOCASE,n,v TEXT,  "), "NUMERIC value in words.v"),
+        ] {
+            let found = quick_check(&written_by_app(&sql, Some(damage)).1).unwrap();
+            assert!(found.as_ref().is_some_and(|found| found.contains(finding)), "{damage:?}: {found:?}");
+        }
+    }
+
+    #[test]
+    fn a_vacuum_is_safe_only_if_the_node_sorts_as_the_app_does() {
+        let table = "CREATE TABLE t(a TEXT COLLATE NOCASE UNIQUE, b); CREATE INDEX i ON t(b DESC, a DESC);
+            INSERT INTO t VALUES (NULL, NULL), (NULL, 1), ('a', 1.5), ('B', 1.5), (x'00', 'x'), ('éa', NULL)";
+        assert_eq!(reordered_by_vacuum(&written_by_app(table, None).1), Ok(None));
+        let (_dir, db) = written_by_app(&format!("{table}, ('Éb', 7)"), None);
+        assert_eq!(reordered_by_vacuum(&db), Ok(Some("the index sqlite_autoindex_t_1 of t".into())));
+        use_unicode_nocase(&db);
+        assert_eq!(reordered_by_vacuum(&db), Ok(None));
     }
 }

@@ -15,6 +15,7 @@
 //! A load holds the database's lease, so with `lease-timeout-ms` a slow one can lose its turn to waiting writers and
 //! fail.
 
+use crate::backup::indexes;
 use crate::backup::input::Input;
 use crate::backup::script::{self, ScriptError};
 use crate::backup::stop::Stop;
@@ -74,6 +75,13 @@ pub enum LoadError {
     /// The database file or the gzip stream is not valid.
     #[error("the file is {0}")]
     Corrupt(String),
+    /// A conversion to another page size would sort this index by the node's collations.
+    #[error(
+        "converting the file to the database's page size would corrupt {0}, as the node doesn't compare text as the \
+         app does; load the file as a new database, or start the nodes with the same SQLite extensions as the app \
+         (--load-extension)"
+    )]
+    Reordered(String),
     /// The SQL script failed.
     #[error("the SQL script failed, and nothing was changed: {0}")]
     Script(ScriptError),
@@ -331,6 +339,9 @@ pub(crate) fn prepare(staged: Staged, page_size: Option<PageSize>, stop: &Stop) 
 pub fn convert(from: &Connection, target_size: PageSize, into: &Path, stop: &Stop) -> Result<(), LoadError> {
     from.pragma_update(None, "page_size", target_size.get()).map_err(sqlite("converting the file"))?;
     let what = "converting the file to the database's page size";
+    if let Some(index) = indexes::reordered_by_vacuum(from).map_err(sqlite_or_stopped(what, stop))? {
+        return Err(LoadError::Reordered(index));
+    }
     from.execute("VACUUM INTO ?", [into.to_string_lossy()]).map_err(sqlite_or_stopped(what, stop))?;
     Ok(())
 }
@@ -385,10 +396,9 @@ pub fn check_pages(connection: &mut Connection, stop: &Stop) -> Result<(), LoadE
     // Skip CHECK constraints, as they may call functions that only the app defines.
     let ignore = connection.pragma_update(None, "ignore_check_constraints", true);
     ignore.map_err(sqlite("checking the file"))?;
-    let result = connection.query_row("PRAGMA quick_check(1)", [], |row| row.get::<_, String>(0));
-    match result {
-        Ok(result) if result == "ok" => Ok(()),
-        Ok(result) => {
+    match indexes::quick_check(connection) {
+        Ok(None) => Ok(()),
+        Ok(Some(result)) => {
             // Unreferenced pages lose no rows, so suggest a repair.
             let hint =
                 if result.contains("never used") { "; VACUUM in SQLite's shell repairs it" } else { "" };
