@@ -8,6 +8,7 @@ use quire_node_engine::config::Config;
 use quire_node_engine::config::args::NodeArgs;
 use quire_node_engine::config::invitation::Invitation;
 use quire_node_engine::node::identity::Identity;
+use quire_node_run::{RunConfig, data_dir_on_volume};
 use quire_node_util::files::{exists, replace_file};
 use quire_node_util::text;
 use std::hash::{BuildHasher, RandomState};
@@ -58,14 +59,26 @@ pub(super) fn configure(args: NodeArgs) -> anyhow::Result<Config> {
 
 /// The settings of the node that serves an app. With `--join`, `--join-file` or `--raft-addr`, the default is the
 /// user's own node rather than the system service.
-pub(super) fn configure_for_app(args: NodeArgs) -> anyhow::Result<Config> {
+///
+/// Also returns the default directory, if one on the volume with the app's data takes its place.
+pub(super) fn configure_for_app(
+    args: NodeArgs,
+    app: &RunConfig,
+) -> anyhow::Result<(Config, Option<PathBuf>)> {
     let is_own = !args.join.is_empty() || args.join_file.is_some() || args.raft_addr.is_some();
-    configure_in(args, if is_own { user_data_dir } else { default_app_data_dir })
+    let mut replaced = None;
+    let config = configure_in(args, || {
+        let default = if is_own { user_data_dir() } else { default_app_data_dir() }?;
+        let Some(on_volume) = data_dir_on_volume(app, &default) else { return Ok(default) };
+        replaced = Some(default);
+        Ok(on_volume)
+    })?;
+    Ok((config, replaced))
 }
 
 /// Merges the arguments with the configuration file, and fills in missing settings from the data directory and the
 /// invitation.
-fn configure_in(args: NodeArgs, default: fn() -> anyhow::Result<PathBuf>) -> anyhow::Result<Config> {
+fn configure_in(args: NodeArgs, default: impl FnOnce() -> anyhow::Result<PathBuf>) -> anyhow::Result<Config> {
     let mut args = match &args.config {
         None => args,
         Some(path) => {

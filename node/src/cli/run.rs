@@ -18,7 +18,11 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
             workers.push(WorkerCommand { config: worker.config(app)?, arguments: worker.arguments(app) });
         }
     }
-    let node = super::configure::configure_for_app(args.node.clone())?;
+    let (node, replaced_data_dir) = super::configure::configure_for_app(args.node.clone(), &args.config)?;
+    let mut node_env = args.raw.env;
+    if replaced_data_dir.is_some() {
+        node_env.push(("QUIRE_DATA_DIR".into(), node.data_dir.clone().into()));
+    }
     super::temp_dir::fall_back_to(&node.data_dir);
     let directory = quire_node_run::working_directory().unwrap_or_default();
     let config = RunConfig {
@@ -26,7 +30,8 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
         is_from_file: args.app_file.is_some(),
         archive: args.node.archive,
         node_flags: args.raw.flags,
-        node_env: args.raw.env,
+        node_env,
+        replaced_data_dir,
         ..args.config
     };
     quire_node_run::run(&config, &workers, &node)

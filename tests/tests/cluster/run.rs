@@ -37,6 +37,7 @@ mod service_machine;
 mod supervisor;
 mod systemd;
 mod transparency;
+mod volume;
 
 const APPS: ProgramGroup = ProgramGroup("apps");
 

@@ -231,6 +231,8 @@ causes! {
     LockFiles: App, Ok;
     /// An app uses a server on its own machine, whose state doesn't fail over.
     LocalServer: App, Ok;
+    /// A node's directory ends with its container, although its app's paths are on a volume.
+    DataDirEphemeral: App, Ok;
     /// A standby's command, workers or jobs differ from the active machine's.
     DefinitionDiffers: App, Ok;
     /// A standby lacks variables that the active machine has.

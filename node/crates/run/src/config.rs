@@ -116,6 +116,9 @@ pub struct RunConfig {
     /// The URL of the node's archive, if it was given.
     #[arg(skip)]
     pub archive: Option<String>,
+    /// The node's default directory, if one beside the app's data is used instead.
+    #[arg(skip)]
+    pub replaced_data_dir: Option<PathBuf>,
     /// The flags that only a node started by this command would get.
     #[arg(skip)]
     pub node_flags: Vec<String>,

@@ -5,6 +5,7 @@
 //! | module | what it holds |
 //! |---|---|
 //! | `init` | `quire init`: watches an app without a node, and proposes its file |
+//! | `volume` | where the node's directory is in a container |
 //! | `preflight` | the checks that precede everything else |
 //! | `process` | the app's process: its start, restarts and end |
 //! | `cluster` | its place in the cluster: the node, the claim, reports and the proxy |
@@ -34,6 +35,7 @@ pub mod init;
 pub mod preflight;
 mod process;
 pub mod system;
+mod volume;
 
 pub use cluster::report::app_startup;
 pub use config::{ClientAddress, HealthCheck, IpNet, ProxyRoute, RunConfig};
@@ -42,6 +44,7 @@ pub use files::{extract, sqlar};
 pub use process::deployment::working_directory;
 pub use process::state::exit_code;
 pub use process::workers::WorkerCommand;
+pub use volume::data_dir_on_volume;
 
 use anyhow::Context as _;
 use cluster::catch_up::CatchUpWaiter;
@@ -85,6 +88,10 @@ pub fn run(args: &RunConfig, workers: &[WorkerCommand], config: &Config) -> anyh
     process::deployment::enter_pinned(args, &config.data_dir);
     preflight::check(args, workers, config)?;
     preflight::create_directories(args, config)?;
+    if let Some(default) = &args.replaced_data_dir {
+        volume::link_default(&config.data_dir, default)?;
+    }
+    let _hint = volume::warn_if_ephemeral(args, &config.data_dir);
     let program = args.app.first().map(|program| hooks::find(program)).transpose()?;
     let manager = match args.given_name() {
         Some(app) if !workers.is_empty() => Some(WorkerManager::start(app, workers, &config.data_dir)?),

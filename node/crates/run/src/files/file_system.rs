@@ -7,20 +7,13 @@
 
 use super::progress::WorkProgress;
 use super::version::Fingerprint;
+use crate::system::file_systems::{BCACHEFS, BTRFS, EXT4, F2FS, OVERLAYFS, TMPFS, XFS, ZFS};
 use nix::errno::Errno;
 use nix::libc;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd as _;
 
-const EXT4: u32 = 0xEF53;
-const XFS: u32 = 0x5846_5342;
-const BTRFS: u32 = 0x9123_683E;
-const F2FS: u32 = 0xF2F5_2010;
-const TMPFS: u32 = 0x0102_1994;
-const ZFS: u32 = 0x2FC1_2FC1;
-const BCACHEFS: u32 = 0xCA45_1A4E;
-const OVERLAYFS: u32 = 0x794C_7630;
 /// The `libc` crate lacks it for some targets.
 const F_SETSIG: libc::c_int = 10;
 /// Writeback reports its progress after each part of this size.

@@ -7,6 +7,7 @@ mod data_dir;
 mod paths;
 mod ports;
 
+pub(crate) use paths::resolve;
 pub use ports::PortCheck;
 
 use crate::cluster::node_process::NodeProcess;

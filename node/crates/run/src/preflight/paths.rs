@@ -229,7 +229,7 @@ fn check_permission(path: &Path, needs: Access, verb: &str) -> anyhow::Result<()
 }
 
 /// The absolute path with all links resolved, as far as it exists and can be read.
-pub(super) fn resolve(path: &Path) -> PathBuf {
+pub(crate) fn resolve(path: &Path) -> PathBuf {
     let mut path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     for _ in 0..MAX_LINKS {
         let known =

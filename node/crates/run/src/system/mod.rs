@@ -3,6 +3,7 @@
 pub(crate) mod access;
 pub mod env_file;
 pub mod extension;
+pub(crate) mod file_systems;
 pub(crate) mod inode;
 pub mod libc;
 pub mod parent;

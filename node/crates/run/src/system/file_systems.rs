@@ -1,0 +1,11 @@
+//! The types of file systems, as `statfs` reports them. The `libc` crate lacks some, or lacks them for some targets.
+
+pub(crate) const EXT4: u32 = 0xEF53;
+pub(crate) const XFS: u32 = 0x5846_5342;
+pub(crate) const BTRFS: u32 = 0x9123_683E;
+pub(crate) const F2FS: u32 = 0xF2F5_2010;
+pub(crate) const ZFS: u32 = 0x2FC1_2FC1;
+pub(crate) const BCACHEFS: u32 = 0xCA45_1A4E;
+pub(crate) const TMPFS: u32 = 0x0102_1994;
+pub(crate) const RAMFS: u32 = 0x8584_58F6;
+pub(crate) const OVERLAYFS: u32 = 0x794C_7630;
