@@ -38,6 +38,39 @@ pub struct AppData {
     pub missing: PathNames,
 }
 
+/// What a machine can bring to an app's first start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DataKind {
+    /// Those of `--db` and `--dir`.
+    Databases,
+    /// Those of `--files`.
+    Files,
+}
+
+/// An import that a command has yet to make, as a hash of its app and its kind. A collision only makes an app wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingImport(pub u32);
+
+impl PendingImport {
+    /// The same number on all machines and in all versions.
+    pub fn new(app: &str, kind: DataKind) -> PendingImport {
+        // FNV-1a.
+        let add = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
+        PendingImport(app.bytes().chain([kind as u8]).fold(0x811c_9dc5, add))
+    }
+}
+
+/// What the other members are about to import of an app.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OtherImports {
+    /// The kinds of data that any of them has announced.
+    pub pending: BTreeSet<DataKind>,
+    /// Whether a member hasn't responded, or a founder of the cluster isn't a member yet.
+    pub is_incomplete: bool,
+}
+
 impl AppData {
     /// The state after a node has started the app with these paths.
     pub fn after_start(&self, node: u64, paths: &PathNames) -> AppData {

@@ -8,7 +8,7 @@
 //! Times are milliseconds since 1970, and are only compared with times of the same machine.
 
 use crate::AppPhase;
-use crate::data::PathNames;
+use crate::data::{OtherImports, PathNames, PendingImport};
 use crate::startup::AppStartup;
 use crate::status::AppFault;
 use quire_node_core::faults::FaultCause;
@@ -106,6 +106,9 @@ pub struct RunReport {
     pub name_check: Option<NameCheck>,
     /// Set if this isn't a report, but asks how far the node's command with this name has come.
     pub asks_for_startup: bool,
+    /// Set if this isn't a report, but asks what the other members are about to import of the app.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub asks_for_imports: bool,
     /// Set by the node: the command has stopped reporting.
     pub is_silent: bool,
     /// Set by the node: it can't serve one of the app's databases.
@@ -366,6 +369,9 @@ pub struct NodeApps {
     pub departed: Vec<RunReport>,
     /// The node's version; `None` up to 0.3.0.
     pub version: Option<String>,
+    /// In a response to another node: the imports that its commands have announced. Nodes up to 0.6.0 send none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub imports: Vec<PendingImport>,
 }
 
 /// A node's response to a [`RunReport`].
@@ -403,6 +409,9 @@ pub struct NodeSummary {
     pub conflict: Option<String>,
     /// Whether the app's record has all the command's paths; `None` if it has none.
     pub may_import: Option<bool>,
+    /// The response to [`RunReport::asks_for_imports`], unless the app has a record of its paths.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub imports: Option<OtherImports>,
     /// The response to [`RunReport::asks_for_startup`], if there is such a command.
     pub startup: Option<AppStartup>,
     /// Also in response to that: the state of the witness, which is ready only if it is so on both voters.

@@ -48,6 +48,7 @@ pub use volume::data_dir_on_volume;
 
 use anyhow::Context as _;
 use cluster::catch_up::CatchUpWaiter;
+use cluster::first_start::FirstStart;
 use cluster::links::AppLinks;
 use cluster::node_process::NodeProcess;
 use databases::Databases;
@@ -59,6 +60,7 @@ use process::hooks::{self, WriteMode};
 use process::launcher::Launcher;
 use process::signals::Signals;
 use process::workers::WorkerManager;
+use quire_node_apps::data::DataKind;
 use quire_node_engine::config::Config;
 use quire_node_server::backup::stop::Stop;
 use quire_node_supervisor as supervisor;
@@ -130,6 +132,7 @@ async fn run_with_node(
     program: Option<PathBuf>,
     workers: Option<WorkerManager>,
 ) -> anyhow::Result<u8> {
+    let first_start = Arc::new(FirstStart::announce(args, config));
     let mut signals = Signals::new()?;
     let mut node = NodeProcess::new(config, args.restart, args.node_env.clone());
     // An app that can't load the extension must find a database that it can't write, rather than create a file.
@@ -144,7 +147,7 @@ async fn run_with_node(
     let waiter = CatchUpWaiter::new(args, &config.data_dir);
     let prepared = tokio::select! {
         signal = signals.next_stop() => Ok(Err(128 + signal as u8)),
-        prepared = prepare(args, config, has_extension, &mut node, &waiter) => prepared.map(Ok),
+        prepared = prepare(args, config, has_extension, &mut node, &waiter, &first_start) => prepared.map(Ok),
     };
     let code = match (prepared, program.zip(write_mode)) {
         (Err(why), _) => Err(why),
@@ -195,6 +198,7 @@ async fn prepare(
     has_extension: bool,
     node: &mut NodeProcess,
     waiter: &CatchUpWaiter<'_>,
+    first_start: &Arc<FirstStart>,
 ) -> anyhow::Result<Option<Arc<AppLinks>>> {
     node.start().await?;
     let flags = &args.node_flags;
@@ -209,14 +213,17 @@ async fn prepare(
     // A conflict with the cluster's database shows only after the join, when the quorum may depend on this node.
     let keeps_vote =
         node.pid().is_some() && !config.join.is_empty() && (args.single.is_some() || args.restart);
-    let mut last_error = None;
-    loop {
+    let (mut last_error, mut has_conflict) = (None, false);
+    let links = loop {
         // What is imported or linked depends on what the cluster has.
         let caught_up = async {
             if last_error.is_some() {
                 tokio::time::sleep(LINK_RETRY_DELAY).await;
             }
             if !args.no_leader {
+                waiter.wait().await;
+            }
+            if !args.eject && first_start.wait_for_databases().await {
                 waiter.wait().await;
             }
             cluster::identity::check(args, &config.data_dir).await
@@ -229,16 +236,29 @@ async fn prepare(
         if args.eject {
             return eject(args, config).await.map(|()| None);
         }
-        match AppLinks::start(args, &config.data_dir, has_extension, may_import).await.map(Some) {
-            // An exit would stop the node, which alone can repair a fenced database.
-            Err(error) if is_unavailable(&error) || keeps_vote && error.is::<databases::ImportConflict>() => {
-                let text = format!("{error:#}");
-                if last_error.replace(text.clone()).as_ref() != Some(&text) {
-                    note!("the app waits for its database: {}", quire_node_apps::printable(&text));
-                }
-            }
-            linked => return linked,
+        let error =
+            match AppLinks::start(args, &config.data_dir, has_extension, may_import, first_start).await {
+                Ok(links) => break links,
+                Err(error) => error,
+            };
+        if keeps_vote && error.is::<databases::ImportConflict>() {
+            has_conflict = true;
+            first_start.withdraw(DataKind::Databases);
+            first_start.withdraw(DataKind::Files);
         }
+        // An exit would stop the node, which alone can repair a fenced database. While the operator resolves a conflict,
+        // the file may be open, or vanish.
+        if !is_unavailable(&error) && !has_conflict {
+            return Err(error);
+        }
+        let text = format!("{error:#}");
+        if last_error.replace(text.clone()).as_ref() != Some(&text) {
+            note!("the app waits for its database: {}", quire_node_apps::printable(&text));
+        }
+    };
+    tokio::select! {
+        why = node.keep_running() => Err(why),
+        () = first_start.wait_for_all() => Ok(Some(links)),
     }
 }
 

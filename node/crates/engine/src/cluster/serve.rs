@@ -160,7 +160,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         PeerRequest::App { node_id, app, request } => {
             return apps::handle(node, node_id, &app, request).boxed().await;
         }
-        PeerRequest::Apps => return Ok(PeerResponse::Apps(node.app_report().into())),
+        PeerRequest::Apps => return Ok(PeerResponse::Apps(apps::report_with_imports(node).into())),
         PeerRequest::RepairArchive { database } => {
             node.leadership().leading()?;
             if node.registry().id_of(&database).is_none() || node.archive().url().is_none() {

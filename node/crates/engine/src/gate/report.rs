@@ -53,6 +53,13 @@ async fn respond(node: &Arc<Node>, session: SessionId, report: RunReport) -> Nod
     if let Some(check) = &report.name_check {
         return NodeSummary { conflict: apps::find_conflict(node, &report, check).await, ..summary(node) };
     }
+    if report.asks_for_imports {
+        let imports = match node.app_data(&report.app) {
+            Some(_) => None,
+            None => Some(apps::other_imports(node, &report.app).await),
+        };
+        return NodeSummary { imports, ..summary(node) };
+    }
     if report.asks_for_startup {
         let run = node.app_report().runs.into_iter().find(|run| run.is_service && run.app == report.app);
         let app = run.as_ref().and_then(|run| run.with.as_ref()).unwrap_or(&report.app);

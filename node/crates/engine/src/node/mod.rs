@@ -19,6 +19,7 @@ pub(crate) mod log_times;
 pub mod machine;
 pub mod manifest;
 pub mod names;
+pub mod pending_imports;
 pub mod settings;
 pub(crate) mod state;
 pub mod time_series;

@@ -2,6 +2,7 @@
 //! stands by without its links, until it has the claim or the last holder has imported that path
 //! ([`quire_node_apps::data`]).
 
+use super::first_start::FirstStart;
 use super::{identity, report};
 use crate::config::RunConfig;
 use crate::databases::directory::AppDirectory;
@@ -11,6 +12,7 @@ use crate::faults;
 use crate::files::RETRY_BACKOFF;
 use crate::files::imports::ImportGuard;
 use anyhow::Context as _;
+use quire_node_apps::data::DataKind;
 use quire_node_apps::{Ending, RunReport, printable};
 use quire_node_core::faults::FaultCause;
 use quire_node_server::backup::stop::Stop;
@@ -25,6 +27,7 @@ use tokio::time::{sleep, timeout};
 /// The paths of `--db` and `--dir`.
 pub(crate) struct AppLinks {
     pub directory: Option<Arc<AppDirectory>>,
+    pub first_start: Arc<FirstStart>,
     args: RunConfig,
     run: RunReport,
     data_dir: PathBuf,
@@ -41,8 +44,10 @@ impl AppLinks {
         data_dir: &Path,
         has_extension: bool,
         may_import: bool,
+        first_start: &Arc<FirstStart>,
     ) -> anyhow::Result<Arc<AppLinks>> {
         let (run, args, data_dir) = (identity::describe(args), args.clone(), data_dir.to_owned());
+        let first_start = first_start.clone();
         let opened = spawn_blocking(move || {
             let open = |root: &PathBuf| {
                 AppDirectory::new(root, &args, &data_dir).with_context(|| root.display().to_string())
@@ -50,9 +55,11 @@ impl AppLinks {
             let directory = args.dir.as_ref().map(open).transpose()?.map(Arc::new);
             let guard = ImportGuard::new(&args, &run.app, &data_dir)?;
             let mut obstacle = guard.obstacle()?;
-            if may_import {
-                guard.reserve()?;
-            } else {
+            let has_reserved = may_import && guard.reserve()?;
+            if !has_reserved {
+                first_start.withdraw(DataKind::Files);
+            }
+            if !may_import {
                 obstacle.get_or_insert(format!(
                     "{} has a new path, which is imported where the app ran last",
                     run.app
@@ -60,7 +67,16 @@ impl AppLinks {
             }
             let (is_linked, linking) = Default::default();
             anyhow::Ok((
-                Arc::new(AppLinks { directory, args, run, data_dir, has_extension, is_linked, linking }),
+                Arc::new(AppLinks {
+                    directory,
+                    first_start,
+                    args,
+                    run,
+                    data_dir,
+                    has_extension,
+                    is_linked,
+                    linking,
+                }),
                 obstacle,
             ))
         });
@@ -73,6 +89,7 @@ impl AppLinks {
             }
             return Err(error);
         }
+        links.first_start.withdraw(DataKind::Databases);
         Ok(links)
     }
 

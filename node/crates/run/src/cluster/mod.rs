@@ -5,7 +5,7 @@
 //! | `node_process` | keeps a node running on the data directory |
 //! | `catch_up` | waits for that node before each start of the app |
 //! | `identity` | the app's name |
-//! | `links` | when its databases are imported and linked |
+//! | `first_start`, `links` | which machine's data a new app gets, and when its databases are imported and linked |
 //! | `neighbors`, `strays` | the `--single` apps on the same machine, and files that are written on their standbys |
 //! | `claim`, `heartbeat` | the right to run a `--single` app, and when that ends |
 //! | `forward` | a proxy on every node that forwards to that app |
@@ -15,6 +15,7 @@
 pub(crate) mod banner;
 pub(crate) mod catch_up;
 pub(crate) mod claim;
+pub(crate) mod first_start;
 pub(crate) mod forward;
 pub(crate) mod heartbeat;
 pub(crate) mod identity;

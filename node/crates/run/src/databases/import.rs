@@ -314,10 +314,13 @@ impl Databases {
                 }
             }
             Err(LoadError::NotEmpty(_)) => {
-                bail!(ImportConflict(Remediable {
-                    problem: "another app has just written to the database; nothing was imported".into(),
-                    remedy: "Start the command again to compare the two".into()
-                }))
+                // Another machine may have imported a copy of the same file.
+                if !are_same(&source.reader, &self.open(database, None, ReadLevel::Linearizable)?) {
+                    bail!(ImportConflict(Remediable {
+                        problem: "another app has just written to the database; nothing was imported".into(),
+                        remedy: "Start the command again to compare the two".into()
+                    }))
+                }
             }
             copied => copied?,
         }

@@ -1,9 +1,10 @@
 //! An app's database file while it is imported, and the queries that an import needs.
 
+use super::paths::{AppPath, follow};
 use crate::system::procfs;
 use anyhow::{Context as _, anyhow, bail};
-use quire_node_util::files::beside;
-use quire_node_util::header::Locked;
+use quire_node_util::files::{beside, uri_path};
+use quire_node_util::header::{Locked, has_sqlite_header};
 use quire_node_util::user_files::ORIGINAL_SUFFIX;
 use quire_vfs::format::PageSize;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
@@ -18,6 +19,22 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn has_content(database: &Connection) -> rusqlite::Result<bool> {
     database.pragma_query_value(None, "page_count", |row| Ok(row.get::<_, u32>(0)? > 1))
+}
+
+/// Whether an app's path has a database that isn't imported yet, and isn't empty. No import may be running in this
+/// process, as closing the file would release its locks.
+pub(crate) fn has_data(file: &Path) -> bool {
+    let file = match follow(file) {
+        Ok(AppPath::Ordinary(file)) if has_sqlite_header(&file) => file,
+        Ok(AppPath::Interrupted { .. }) => return true,
+        _ => return false,
+    };
+    let has_wal = beside(&file, "-wal").metadata().is_ok_and(|found| found.len() > 0);
+    // Like this, SQLite takes no lock, and changes nothing.
+    let uri = format!("file:{}?immutable=1", uri_path(&file));
+    let opened =
+        Connection::open_with_flags(uri, OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI);
+    has_wal || opened.and_then(|it| has_content(&it)).unwrap_or(true)
 }
 
 pub(crate) fn journal(database: &Connection) -> rusqlite::Result<String> {

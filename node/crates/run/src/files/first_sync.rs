@@ -1,5 +1,6 @@
 //! Tells a lost import from other local differences. What a directory has before it first equals the cluster's was never
-//! replicated, and may be the app's real content. So the status is degraded for as long as that lies set aside.
+//! replicated, and may be the app's real content. So the status is degraded for as long as that lies set aside,
+//! unless it is only empty files.
 //!
 //! `DIR/db/.synced-HASH` links to `no` until then, and to `yes` afterwards. The hash is that of the names of the app and the
 //! directory, so a new release's path or a recreated container doesn't count as a first time.

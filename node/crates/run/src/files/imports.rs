@@ -1,25 +1,25 @@
 //! What a command may import at its start. A new app's import of files belongs to a machine that has them. And a standby's
 //! copy of a file doesn't become a database: the app may still be changing the original.
 
+use super::progress::WorkProgress;
 use super::replica::{Replica, is_last_owner};
-use super::root::Root;
+use super::root::{Found, Root};
 use super::rules::Rules;
 use super::table::FileTable;
+use super::version::StoredFile;
 use crate::config::RunConfig;
 use crate::databases::Databases;
 use crate::databases::directory::FileOrigin;
+use crate::databases::paths::{AppPath, follow};
 use anyhow::Context as _;
 use quire_node_util::files::exists;
 use quire_node_util::name::{self, FILES_SUFFIX};
-use std::collections::HashMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 use walkdir::{DirEntry, WalkDir};
-
-/// How long a machine without files waits for one that has them to reserve the first import. Commands that have waited for
-/// a new cluster's quorum all go on at the same moment, whichever was started first.
-const RESERVATION_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) struct ImportGuard<'a> {
     args: &'a RunConfig,
@@ -28,18 +28,50 @@ pub(crate) struct ImportGuard<'a> {
     databases: Databases,
     /// Whether the cluster may have completed the first import of the app's files.
     is_imported: bool,
+    /// The results of [`ImportGuard::followed`], by directory.
+    followed: RefCell<HashMap<&'a Path, Option<Rc<FollowedDirectory>>>>,
 }
 
 /// A directory of `--files` that another machine has changed last.
 struct FollowedDirectory {
     root: Root,
-    table: FileTable,
+    /// The cluster's files.
+    stored: BTreeMap<PathBuf, StoredFile>,
+}
+
+impl FollowedDirectory {
+    /// Whether the cluster has a regular file at this path, or had one with the content that is here.
+    fn has_copy(&self, path: &Path) -> anyhow::Result<bool> {
+        let name = path.strip_prefix(&self.root.path)?;
+        if self.stored.get(name).is_some_and(|file| file.attributes.is_regular()) {
+            return Ok(true);
+        }
+        let Found::Present(local) = self.root.inspect(name)? else { return Ok(false) };
+        Ok(self.root.was_replicated(name, &local, &WorkProgress::default())?)
+    }
+}
+
+/// Whether the directories of `--files` have any content. An image's empty `.keep` is none. The node needn't run.
+pub(crate) fn has_files(args: &RunConfig, data_dir: &Path) -> anyhow::Result<bool> {
+    let rules = Rules::from_args(args, data_dir)?;
+    for directory in &args.files {
+        let top = directory.canonicalize()?;
+        let is_stored = |entry: &DirEntry| {
+            entry.path().strip_prefix(&top).is_ok_and(|name| rules.exclusion(&top, name).is_none())
+        };
+        let mut entries = WalkDir::new(&top).into_iter().filter_entry(is_stored).flatten();
+        if entries.any(|entry| entry.metadata().is_ok_and(|found| found.is_file() && found.len() > 0)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 impl<'a> ImportGuard<'a> {
     pub(crate) fn new(args: &'a RunConfig, app: &'a str, data_dir: &'a Path) -> anyhow::Result<Self> {
         let databases = Databases::new(data_dir)?;
-        let mut guard = ImportGuard { args, app, data_dir, databases, is_imported: false };
+        let followed = RefCell::default();
+        let mut guard = ImportGuard { args, app, data_dir, databases, is_imported: false, followed };
         if !args.files.is_empty() && exists(&guard.databases.path(&guard.database()))? {
             let owners = guard.table().and_then(|table| table.map_or(Ok(HashMap::new()), |it| it.owners()));
             guard.is_imported = owners.map_or(true, |owners| owners.values().any(|it| it.is_complete));
@@ -47,29 +79,21 @@ impl<'a> ImportGuard<'a> {
         Ok(guard)
     }
 
-    /// If the cluster has no files of the app, reserves their import, as that of the databases may take long.
-    pub(crate) fn reserve(&self) -> anyhow::Result<()> {
-        if self.args.files.is_empty() || exists(&self.databases.path(&self.database()))? {
-            return Ok(());
+    /// If the cluster has no files of the app and this machine has, reserves their import, as that of the databases may
+    /// take long. Returns whether this machine has the reservation.
+    pub(crate) fn reserve(&self) -> anyhow::Result<bool> {
+        if self.args.files.is_empty() || self.is_imported || !has_files(self.args, self.data_dir)? {
+            return Ok(false);
         }
         name::check(&self.database()).context("name the app with --single=NAME")?;
         let roots = super::open_roots(self.args, self.app, &self.rules()?)?;
         let mut replica = Replica::new(self.database(), self.databases.clone(), roots, Arc::default());
-        let has_files = |root: &Root| {
-            let is_stored = |entry: &DirEntry| {
-                entry.path().strip_prefix(&root.path).is_ok_and(|name| root.exclusion(name).is_none())
-            };
-            WalkDir::new(&root.path)
-                .into_iter()
-                .filter_entry(is_stored)
-                .flatten()
-                .any(|it| it.file_type().is_file())
-        };
-        if !replica.roots.iter().any(has_files) {
-            std::thread::sleep(RESERVATION_DELAY);
-            return Ok(());
+        let owners = || self.table()?.map_or(Ok(HashMap::new()), |table| table.owners());
+        if !exists(&self.databases.path(&self.database()))? || owners()?.is_empty() {
+            return replica.reserve_import().context("--files");
         }
-        replica.reserve_import().context("--files")
+        let owners = owners()?;
+        Ok(replica.roots.iter().any(|root| owners.get(&root.label).is_some_and(|it| is_last_owner(root, it))))
     }
 
     fn database(&self) -> String {
@@ -85,27 +109,35 @@ impl<'a> ImportGuard<'a> {
     }
 
     /// The innermost `--files` directory above a canonical path, if the cluster has the app's files.
-    fn directory(&self, path: &Path) -> Option<&PathBuf> {
+    fn directory(&self, path: &Path) -> Option<&'a PathBuf> {
         let above = self.args.files.iter().filter_map(|given| Some((given.canonicalize().ok()?, given)));
         let innermost = above.filter(|(top, _)| path.starts_with(top)).max()?;
         self.is_imported.then_some(innermost.1)
     }
 
-    fn followed(&self, path: &Path) -> anyhow::Result<Option<FollowedDirectory>> {
+    /// That directory, if it follows another machine's.
+    fn followed(&self, path: &Path) -> anyhow::Result<Option<Rc<FollowedDirectory>>> {
         let Some(directory) = self.directory(path) else { return Ok(None) };
+        if let Some(known) = self.followed.borrow().get(directory.as_path()) {
+            return Ok(known.clone());
+        }
         let Some(table) = self.table()? else { return Ok(None) };
         let root = Root::open(self.app, super::label(directory, self.app), directory, self.rules()?)?;
         let follows = table.owners()?.get(&root.label).is_some_and(|owner| !is_last_owner(&root, owner));
-        Ok(follows.then_some(FollowedDirectory { root, table }))
+        let followed = match follows {
+            true => Some(Rc::new(FollowedDirectory { stored: table.files(&root.label)?, root })),
+            false => None,
+        };
+        self.followed.borrow_mut().insert(directory, followed.clone());
+        Ok(followed)
     }
 
     /// Says if the file of a `--db` is such a copy. The standby removes it once the original has been imported.
     pub(crate) fn obstacle(&self) -> anyhow::Result<Option<String>> {
-        for path in self.args.db.iter().filter_map(|file| file.canonicalize().ok()) {
-            let Some(FollowedDirectory { root, table }) = self.followed(&path)? else { continue };
-            let name = path.strip_prefix(&root.path)?;
-            if root.index.get(name).is_some()
-                || table.files(&root.label)?.get(name).is_some_and(|file| file.attributes.is_regular())
+        for file in &self.args.db {
+            if let Ok(AppPath::Ordinary(path)) = follow(file)
+                && exists(&path)?
+                && self.is_copy(&path)?
             {
                 return Ok(Some(format!(
                     "{} is a copy by --files, which may be outdated. Start the app with this --db where it ran last",
@@ -118,11 +150,14 @@ impl<'a> ImportGuard<'a> {
 }
 
 impl FileOrigin for ImportGuard<'_> {
-    fn is_replicated(&self, path: &Path) -> bool {
-        self.directory(path).is_some()
+    fn is_replicated(&self, path: &Path) -> anyhow::Result<bool> {
+        match self.followed(path)? {
+            Some(directory) => directory.has_copy(path),
+            None => Ok(self.directory(path).is_some()),
+        }
     }
 
     fn is_copy(&self, path: &Path) -> anyhow::Result<bool> {
-        Ok(self.followed(path)?.is_some())
+        self.followed(path)?.map_or(Ok(false), |directory| directory.has_copy(path))
     }
 }

@@ -119,20 +119,21 @@ impl Replica {
     }
 
     /// Records that this machine makes the first import, unless another one has begun. No other can take over until then.
-    pub(super) fn reserve_import(&mut self) -> anyhow::Result<()> {
+    /// Returns whether it has got the reservation.
+    pub(super) fn reserve_import(&mut self) -> anyhow::Result<bool> {
         self.with_locks(|replica| {
             let connection = replica.databases.connect(&replica.name)?;
             let table = FileTable::new(connection, true)?.context("the database is empty")?;
             table.execute("BEGIN IMMEDIATE")?;
             if !table.owners()?.is_empty() {
-                return table.execute("ROLLBACK");
+                return table.execute("ROLLBACK").map(|()| false);
             }
             let owner = |root: &Root| {
                 advance_index(root, &table, true)?;
                 Ok(Owner { claim: 0, machine: root.index.id(), boot: root.boot.clone(), is_complete: false })
             };
             let owners = replica.roots.iter().map(owner).collect::<anyhow::Result<Vec<_>>>()?;
-            commit_takeover(&replica.roots, &table, &owners)
+            commit_takeover(&replica.roots, &table, &owners).map(|()| true)
         })
     }
 

@@ -11,7 +11,8 @@
 //! in a recreated container, so its differences aren't changes.
 //!
 //! A link to a database is a file like any other, except at the paths of `--db` and `--dir`. Those flags alone create and
-//! remove it there.
+//! remove it there. An ordinary database in the place of such a link is never set aside: it stays, with its journals, for
+//! the import to compare, and the directory doesn't count as restored.
 //!
 //! Files are written in a temporary directory, and renamed. One that has been changed or renamed moves there to get its
 //! new extents. So after a kill, no file is half written, and all in that directory is redundant.
@@ -31,9 +32,11 @@ use super::version::{Fingerprint, StoredFile};
 use crate::databases::paths::replicated;
 use anyhow::{Context as _, bail};
 use nix::fcntl::OFlag;
-use nix::libc::S_IFMT;
+use nix::libc::{S_IFLNK, S_IFMT};
 use quire_node_apps::printable;
 use quire_node_engine::runtime::clock::{rfc3339, unix_millis};
+use quire_node_util::files::beside;
+use quire_node_util::header::has_sqlite_header;
 use quire_node_util::user_files;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::{DirBuilder, File, Metadata};
@@ -56,8 +59,12 @@ pub(super) struct Restore<'a> {
     reused: HashMap<i64, i64>,
     /// The directories whose attributes are to be set.
     directories: BTreeSet<PathBuf>,
-    /// Where differences are set aside, and their names.
+    /// Where differences are set aside.
     aside: PathBuf,
+    /// Where those with content go instead, if they may be a lost import.
+    first_sync_aside: Option<PathBuf>,
+    /// The names that were set aside, and where the last one is.
+    last_aside: PathBuf,
     moved: Vec<PathBuf>,
     /// The paths that can't be written, as their stored content is damaged.
     damaged: Vec<PathBuf>,
@@ -123,7 +130,9 @@ impl<'a> Restore<'a> {
             temporary,
             reused,
             directories,
+            last_aside: aside.clone(),
             aside,
+            first_sync_aside: None,
             moved,
             damaged,
         }
@@ -161,7 +170,7 @@ impl<'a> Restore<'a> {
             self.keeps_changes = false;
         }
         if root.first_sync.is_pending() {
-            self.aside.set_file_name(super::first_sync::ASIDE_NAME);
+            self.first_sync_aside = Some(root.aside().join(super::first_sync::ASIDE_NAME));
         }
         self.apply(&wanted).inspect(|_| root.first_sync.set_pending(false))
     }
@@ -203,7 +212,7 @@ impl<'a> Restore<'a> {
             } else {
                 String::new()
             };
-            let (first, aside) = (self.root.path.join(first), self.aside.display());
+            let (first, aside) = (self.root.path.join(first), self.last_aside.display());
             let message = format!(
                 "{}{others} differed from the cluster's files: set aside in {aside}",
                 first.display()
@@ -219,8 +228,12 @@ impl<'a> Restore<'a> {
         let shown = |name: &Path| root.path.join(name).display().to_string();
         self.wanted_ids = wanted.values().flatten().map(|file| file.id).collect();
         let mut missing = BTreeMap::new();
+        let conflicts = self.find_conflicts(wanted)?;
         for (name, file) in wanted.iter().rev() {
             self.progress.advance()?;
+            if conflicts.contains(name) {
+                continue;
+            }
             let remaining = match with_write_access(root, name, || self.clear(name, file.as_ref())) {
                 // Writing it fails in the same way.
                 Err(error) if error.is::<DamagedContent>() => Remaining::Write,
@@ -246,7 +259,32 @@ impl<'a> Restore<'a> {
                 written => written.with_context(|| shown(name))?,
             }
         }
+        if let Some(name) = conflicts.first() {
+            bail!(
+                "{} is another database than the cluster's; restart this command to compare them",
+                shown(name)
+            );
+        }
         Ok(())
+    }
+
+    /// The databases that were never replicated, at paths that should link to the cluster's; and their journals.
+    fn find_conflicts(&self, wanted: &FileChanges) -> anyhow::Result<BTreeSet<PathBuf>> {
+        let (root, mut conflicts) = (self.root, BTreeSet::new());
+        for (name, file) in wanted.iter().filter(|_| !self.keeps_changes) {
+            if let Some(file) = file
+                && file.attributes.kind() == S_IFLNK
+                && root.rules.is_database_path(&root.path.join(name))
+                && has_sqlite_header(&root.path.join(name))
+                && self.table.linked_database(file)?.is_some()
+                && let Found::Present(local) = root.inspect(name)?
+                && !root.was_replicated(name, &local, self.progress)?
+            {
+                conflicts.insert(name.clone());
+                conflicts.extend(user_files::JOURNAL_SUFFIXES.map(|suffix| beside(name, suffix)));
+            }
+        }
+        Ok(conflicts)
     }
 
     /// Makes room for a file.
@@ -475,7 +513,10 @@ impl<'a> Restore<'a> {
     }
 
     fn set_aside(&mut self, name: &Path) -> anyhow::Result<Remaining> {
-        self.root.set_aside(name, &self.aside).context("can't set it aside")?;
+        let found = self.root.tree.entry(name)?.path.symlink_metadata();
+        let is_empty = found.is_ok_and(|found| found.is_file() && found.len() == 0);
+        self.last_aside = self.first_sync_aside.as_ref().filter(|_| !is_empty).unwrap_or(&self.aside).clone();
+        self.root.set_aside(name, &self.last_aside).context("can't set it aside")?;
         self.moved.push(name.to_owned());
         Ok(self.vacate(name))
     }

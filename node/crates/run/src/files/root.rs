@@ -289,6 +289,17 @@ impl Root {
         Ok(found)
     }
 
+    /// Whether a regular file has the content that the index has for its name.
+    pub(super) fn was_replicated(
+        &self,
+        name: &Path,
+        local: &LocalFile,
+        progress: &WorkProgress,
+    ) -> io::Result<bool> {
+        let indexed = self.index.get(name).filter(|it| it.file.attributes.is_regular());
+        Ok(local.matches([indexed.map(|it| it.file.content)], progress)? == [true])
+    }
+
     /// Records whether the file of the row `id` has got all its stored attributes.
     pub(super) fn record_attributes(&self, name: &Path, id: i64, file: &Metadata, has_all: bool) {
         self.index.set_unrestored(id, (!has_all).then_some(file));

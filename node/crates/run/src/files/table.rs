@@ -121,12 +121,18 @@ impl FileTable {
             table.db.execute_batch("PRAGMA secure_delete = OFF; PRAGMA quire_pipeline = off")?;
             table.catch_up()?;
         }
-        if table.number("SELECT count(*) FROM sqlite_schema")? == 0 {
+        let is_empty = || table.number("SELECT count(*) FROM sqlite_schema").map(|objects| objects == 0);
+        if is_empty()? {
             if !writes {
                 return Ok(None);
             }
             table.enable_auto_vacuum()?;
-            table.execute(&format!("BEGIN IMMEDIATE; {SCHEMA}; COMMIT"))?;
+            table.execute("BEGIN IMMEDIATE")?;
+            // Another machine may have been faster.
+            if is_empty()? {
+                table.execute(SCHEMA)?;
+            }
+            table.execute("COMMIT")?;
         }
         table.owners().context(
             "the database has other content than an app's files, or belongs to a newer Quire; choose another \

@@ -24,6 +24,7 @@ use crate::faults;
 use crate::files::unreplicated::FileMonitor;
 use crate::files::{self, Files, FlushServer};
 use anyhow::Context as _;
+use quire_node_apps::data::DataKind;
 use quire_node_apps::health::PROBE_INTERVAL;
 use quire_node_apps::heartbeat::AppHeartbeat;
 use quire_node_apps::record::OwnListeners;
@@ -307,6 +308,7 @@ impl App<'_> {
             return files::check_none(&self.name, self.data_dir).map(|()| None);
         };
         let server = files.take_over(claim).await?;
+        self.links.first_start.withdraw(DataKind::Files);
         self.launcher.refresh_links().await;
         Ok(Some(server))
     }

@@ -11,9 +11,10 @@ pub mod revert;
 use super::client::{LeaderError, ServeLocally as _, attempt, call, call_leader};
 use super::message::{AppRequest, PeerRequest, PeerResponse};
 use super::report;
-use crate::node::Node;
+use crate::node::{Node, pending_imports};
 use crate::runtime::clock;
 use futures_util::future::join_all;
+use quire_node_apps::data::{DataKind, OtherImports, PendingImport};
 use quire_node_apps::health::TRANSACTION_TIMEOUT;
 use quire_node_apps::record::{AppRecord, MoveStage};
 use quire_node_apps::{
@@ -334,6 +335,27 @@ pub(super) async fn fetch(node: &Arc<Node>, id: NodeId) -> Option<NodeApps> {
             serde_json::from_value(report.get_mut("apps")?.take()).ok()
         }
         _ => None,
+    }
+}
+
+/// This node's response to [`PeerRequest::Apps`].
+pub(super) fn report_with_imports(node: &Node) -> NodeApps {
+    // Where locks can't be read, no command has been able to take one.
+    let imports = pending_imports::list(&node.config().data_dir.join("db")).unwrap_or_default();
+    NodeApps { imports, ..node.app_report() }
+}
+
+/// Asks the other members what they are about to import of an app.
+pub(crate) async fn other_imports(node: &Arc<Node>, app: &str) -> OtherImports {
+    let others = Vec::from_iter(node.raft_status().peers.into_keys().filter(|id| *id != node.id()));
+    let reports = join_all(others.iter().map(|id| fetch(node, *id))).await;
+    let is_pending = |kind: &DataKind| {
+        reports.iter().flatten().any(|report| report.imports.contains(&PendingImport::new(app, *kind)))
+    };
+    let lacks_founders = node.config().bootstrap_expect.is_some_and(|founders| others.len() + 1 < founders);
+    OtherImports {
+        pending: [DataKind::Databases, DataKind::Files].into_iter().filter(is_pending).collect(),
+        is_incomplete: lacks_founders || reports.iter().any(Option::is_none),
     }
 }
 

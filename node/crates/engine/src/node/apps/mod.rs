@@ -224,7 +224,7 @@ impl Node {
         let version = Some(env!("CARGO_PKG_VERSION").into());
         let time = clock::unix_millis();
         let started = time.saturating_sub(clock::since(self.started_at).as_millis() as u64);
-        NodeApps { time, started, runs, claims, departed, version }
+        NodeApps { time, started, runs, claims, departed, version, imports: Vec::new() }
     }
 
     /// The status of the apps that must run on this node, which are those without `--single`.

@@ -23,7 +23,7 @@ mod sync;
 
 use super::Databases;
 use super::paths::{LinkTarget, RecordedPath, eject_records, is_own_file, locate, sanitize};
-use super::source::ImportSource;
+use super::source::{self, ImportSource};
 use crate::config::RunConfig;
 use crate::ignore::Ignored;
 use anyhow::{Context as _, bail, ensure};
@@ -46,9 +46,9 @@ const NUMBER_LEN: usize = 8;
 
 /// What `--files` knows of a file that is found at a start.
 pub(crate) trait FileOrigin {
-    /// Whether the cluster has the directory that the file is in.
-    fn is_replicated(&self, path: &Path) -> bool;
-    /// Whether that directory also follows another machine's.
+    /// Whether it may be one of the app's replicated files, such as an upload.
+    fn is_replicated(&self, path: &Path) -> anyhow::Result<bool>;
+    /// Whether it is a standby's copy of such a file, which `--files` keeps current.
     fn is_copy(&self, path: &Path) -> anyhow::Result<bool>;
 }
 
@@ -89,6 +89,19 @@ pub(crate) fn directory_name(root: &Path, args: &RunConfig) -> anyhow::Result<St
     name::check(&format!("{name}{}", name::CATALOG_SUFFIX)).context("name the directory with --name")?;
     ensure!(name.len() <= MAX_NAME_LEN, "give the directory a --name of at most {MAX_NAME_LEN} characters");
     Ok(name)
+}
+
+/// Whether `--dir` has a database that isn't imported yet, and isn't empty. The node needn't run.
+pub(crate) fn has_data(args: &RunConfig, data_dir: &Path) -> anyhow::Result<bool> {
+    let Some(root) = &args.dir else { return Ok(false) };
+    let (root, data_dir, ignored) =
+        (root.canonicalize()?, data_dir.canonicalize()?, Ignored::new(&args.ignore)?);
+    let is_covered = |entry: &DirEntry| {
+        let path = entry.path();
+        path != data_dir && !is_own_file(path) && !ignored.matches(&root, path)
+    };
+    let mut entries = WalkDir::new(&root).into_iter().filter_entry(is_covered).flatten();
+    Ok(entries.any(|entry| source::has_data(entry.path())))
 }
 
 impl AppDirectory {

@@ -29,12 +29,7 @@ impl AppDirectory {
         let mut links = lock(&self.links);
         self.settle_interrupted_rename(&catalog);
         let (mut files, listed) = (Vec::new(), catalog.layout()?);
-        let is_left_to_files = |path: &Path| match listed.contains_key(self.relative(path)) {
-            // It has become a database meanwhile, and its link follows once the copy is gone.
-            true => origin.is_copy(path),
-            // After the first import, it may be a user's upload. It is imported if SQLite opens it to write.
-            false => Ok(origin.is_replicated(path) || self.is_below_files(path) && !listed.is_empty()),
-        };
+        let mut found = Vec::new();
         for entry in self.walk(&self.root) {
             let (path, is_link) = match entry {
                 Err(why) if why.io_error().is_some_and(|it| it.kind() == ErrorKind::PermissionDenied) => {
@@ -47,7 +42,7 @@ impl AppDirectory {
                 entry => entry.map(|entry| (entry.path().to_owned(), entry.path_is_symlink()))?,
             };
             match is_link.then(|| follow(&path)) {
-                None if has_sqlite_header(&path) && !is_left_to_files(&path)? => files.push(path),
+                None if has_sqlite_header(&path) => found.push(path),
                 Some(Ok(AppPath::Interrupted { link, .. })) if link == path => {
                     roll_back(&path)?;
                     files.push(path);
@@ -67,6 +62,18 @@ impl AppDirectory {
                     }
                 }
                 _ => {}
+            }
+        }
+        for path in found {
+            let is_left_to_files = if listed.contains_key(self.relative(&path)) {
+                // It has become a database meanwhile, and its link follows once the copy is gone.
+                origin.is_copy(&path)?
+            } else {
+                // After this machine's first import, it may be an upload. It is imported if SQLite opens it to write.
+                self.is_below_files(&path) && !links.layout.is_empty() || origin.is_replicated(&path)?
+            };
+            if !is_left_to_files {
+                files.push(path);
             }
         }
         files.retain(|file| may_exist(file));
