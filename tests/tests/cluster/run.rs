@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::{ChildStdout, Command, Output, Stdio};
 use tempfile::TempDir;
 
+mod advice;
 mod app_file;
 mod catch_up;
 mod deployment;

@@ -17,6 +17,8 @@ use tokio::time::sleep;
 
 /// The length of a fault's text, so that a report fits into one message.
 const MAX_PROBLEM_BYTES: usize = 700;
+/// The same for a remedy, whose commands repeat paths.
+const MAX_REMEDY_BYTES: usize = 1400;
 /// A shorter wait is ordinary.
 const WARN_AFTER: Duration = Duration::from_secs(2);
 /// How long clients may wait before that counts as a failure, like a stalled commit.
@@ -46,6 +48,13 @@ pub(crate) struct Remediable {
     pub remedy: String,
 }
 
+impl Remediable {
+    /// The remedy, unless a report would truncate it. Part of a command may do something else than the whole.
+    pub(crate) fn reported_remedy(&self) -> &str {
+        if self.remedy.len() < MAX_REMEDY_BYTES { &self.remedy } else { SEE_OUTPUT }
+    }
+}
+
 /// An error's problem with its context, and its remedy if it is [`Remediable`].
 pub(crate) fn explain(error: &anyhow::Error) -> (String, Option<String>) {
     let (mut problems, mut remedy) = (Vec::new(), None);
@@ -53,7 +62,7 @@ pub(crate) fn explain(error: &anyhow::Error) -> (String, Option<String>) {
         match link.downcast_ref::<Remediable>() {
             Some(found) => {
                 problems.push(found.problem.clone());
-                remedy = Some(truncate(&found.remedy, MAX_PROBLEM_BYTES));
+                remedy = Some(found.reported_remedy().to_owned());
             }
             None => problems.push(link.to_string()),
         }
@@ -81,7 +90,7 @@ pub(crate) fn raise_error(cause: FaultCause, error: &anyhow::Error) -> RaisedFau
 /// Lists a fault with another level than that of its cause.
 pub(crate) fn raise_at(level: Severity, cause: FaultCause, problem: &str, remedy: &str) -> RaisedFault {
     let id = NEXT_ID.fetch_add(1, Relaxed);
-    let [problem, remedy] = [problem, remedy].map(|text| truncate(text, MAX_PROBLEM_BYTES));
+    let (problem, remedy) = (truncate(problem, MAX_PROBLEM_BYTES), truncate(remedy, MAX_REMEDY_BYTES));
     lock(&FAULTS).insert(id, AppFault { cause, level, problem, remedy: Some(remedy) });
     RaisedFault(id)
 }
@@ -119,6 +128,16 @@ pub(crate) fn current() -> Vec<AppFault> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_command_is_reported_whole_or_not_at_all() {
+        for length in MAX_REMEDY_BYTES - 20..MAX_REMEDY_BYTES + 20 {
+            let remedy = format!("`mv a {}`", "b".repeat(length));
+            let (_, reported) =
+                explain(&Remediable { problem: String::new(), remedy: remedy.clone() }.into());
+            assert!([&remedy, SEE_OUTPUT].contains(&reported.unwrap().as_str()));
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_long_wait_is_a_warning_and_then_a_fault_until_it_ends() {

@@ -26,6 +26,7 @@
 //! size is 0 only until the first statement, even a read. A supervised app that opens the empty file read-only gets
 //! I/O errors until another connection has run a statement.
 
+use super::advice::{conflict, shell_word};
 use super::paths::{AppPath, IMPORT_SUFFIX, LinkTarget, follow, name_of};
 use super::source::{ImportSource, are_same, check_unused, has_content, page_size, set_journal};
 use super::{Databases, ImportConflict, POLL_INTERVAL};
@@ -36,7 +37,6 @@ use quire_node_engine::db::storage::creation;
 use quire_node_engine::db::storage::side_file::side_path;
 use quire_node_server::backup::load::{self, LoadError, Overwrite};
 use quire_node_server::backup::stop::Stop;
-use quire_node_util::escape::quoted;
 use quire_node_util::files::{beside, exists, stat};
 use quire_node_util::name;
 use quire_node_util::user_files::{self, LINK_SUFFIX, ORIGINAL_SUFFIX};
@@ -246,14 +246,7 @@ impl Databases {
             return Ok(Some(found));
         }
         if !are_same(&source.reader, &found) {
-            let problem = format!("this file and the cluster's database {name} both have content");
-            let remedy = format!(
-                "To keep the database, move the file away: mv {} OTHER_DIRECTORY. To keep the file, give it a database \
-                 of its own with --name, or {}",
-                quoted(&file.display().to_string()),
-                restore_advice(file, &self.path(name))
-            );
-            bail!(ImportConflict(Remediable { problem, remedy }));
+            bail!(conflict(file, &self.path(name)));
         }
         Ok(None)
     }
@@ -343,17 +336,6 @@ fn await_checkpoint(database: &Path, page_size: PageSize) -> std::io::Result<()>
     Ok(())
 }
 
-/// How to overwrite a database with a file. The default directory and address may be those of another cluster.
-pub(crate) fn restore_advice(file: &Path, database: &Path) -> String {
-    let data_dir = database.ancestors().nth(2).unwrap_or(database);
-    let [file, data_dir] = [file, data_dir].map(|path| quoted(&path.display().to_string()).to_string());
-    format!(
-        "restore it over the database, with this node's address: quire run --data-dir {data_dir} -- quire restore \
-         {file} --db {} --force --http-addr HOST:PORT",
-        database.file_stem().unwrap_or_default().display()
-    )
-}
-
 /// Atomically replaces a file with a link.
 pub(super) fn link(target: &Path, file: &Path) -> anyhow::Result<()> {
     user_files::link(target, file)
@@ -414,10 +396,11 @@ pub(super) fn check_import_not_lost(file: &Path, database: Option<&Connection>) 
     if exists(&original_path)?
         && database.map_or(Ok(true), |found| found.query_row(is_new, [], |row| row.get(0)))?
     {
-        let (original_path, file) = (original_path.display(), file.display());
         bail!(
-            "the database is empty, but {original_path} has the data of an earlier import. To import it again: \
-             mv {original_path} {file}"
+            "the database is empty, but {} has the data of an earlier import. To import it again: `mv {} {}`",
+            original_path.display(),
+            shell_word(&original_path),
+            shell_word(file)
         );
     }
     Ok(())

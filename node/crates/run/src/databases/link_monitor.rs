@@ -2,7 +2,7 @@
 //! another file there: by a restore that ends in a rename, or to replace a database that seemed corrupt. The
 //! extension and the supervisor refuse to open that file for writing; other programs don't.
 
-use super::import::restore_advice;
+use super::advice;
 use super::paths::{AppPath, follow, is_unreadable};
 use crate::faults::{self, RaisedFault, Remediable};
 use crate::system::procfs::users;
@@ -102,8 +102,9 @@ impl WatchedPath {
         }
         self.reported = state;
         let problem = self.problem();
-        self._fault =
-            problem.as_ref().map(|it| faults::raise(FaultCause::LinkBroken, &it.problem, &it.remedy));
+        self._fault = problem
+            .as_ref()
+            .map(|it| faults::raise(FaultCause::LinkBroken, &it.problem, it.reported_remedy()));
         let name = self.database.file_stem().unwrap_or_default().display();
         Some(match problem {
             Some(problem) => format!("ATTENTION: {problem}"),
@@ -137,11 +138,7 @@ impl WatchedPath {
                      it is NOT REPLICATED",
                     opened_by(file)
                 ),
-                format!(
-                    "Stop the app. To keep that file, {}. To keep the database, move the file away. Then start the app \
-                     again",
-                    restore_advice(&self.file, &self.database)
-                ),
+                advice::for_replaced_link(file, &self.database),
             ),
             LinkState::Other(other) => (
                 format!("{shown} links to {} now, and not to the database {name} any more", other.display()),

@@ -3,10 +3,12 @@
 //! | module | what it does |
 //! |---|---|
 //! | `import`, `source` | link a path to a replicated database with the file's content |
+//! | `advice` | the commands that resolve a conflict between the two |
 //! | `eject` | makes the path an ordinary file again |
 //! | `directory` | both for all databases below a directory |
 //! | `paths`, `link_monitor` | which paths link to which database, and whether they still do |
 
+mod advice;
 pub(crate) mod directory;
 pub(crate) mod eject;
 mod import;

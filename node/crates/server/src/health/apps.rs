@@ -128,10 +128,12 @@ fn check_files(
             "doesn't use files that node {node} had in {directory}, as they were never replicated from there"
         );
         let (directory, aside) = (quoted(directory), quoted(aside));
+        // A plain `cp` would overwrite the app's files, and write through the links to its databases.
         let advice = format!(
             "Check whether they are merely outdated, as after a new data directory. \
-             To use them, run `quire app move {} --to {id}`, and there, as the app's user, `cp -rT {aside} {directory}`. \
-             Afterwards, or to discard them, run `rm -r {aside}` there",
+             To use them, run `quire app move {} --to {id}`, and there, as the app's user, \
+             `cp -rT --backup=numbered {aside} {directory}`; a file that this replaces stays as NAME.~1~. \
+             Once that has succeeded, or to discard them, run `rm -r {aside}` there",
             quoted(&app.name)
         );
         findings.push(finding(app, FaultCause::ImportLost, &what).at(id).advise(&advice));

@@ -4,6 +4,7 @@
 use super::frames::WalCommits;
 use crate::db::DbError;
 use crate::db::repair::compare::is_corruption;
+use quire_node_util::escape::quoted;
 use quire_node_util::files::{beside, remove_if_there, sync_dir};
 use quire_node_util::journal_mode::{JournalMode, set_journal};
 use quire_vfs::format::{PageNo, PageSize};
@@ -35,9 +36,7 @@ impl KeptFile {
     pub(crate) fn new(path: &Path) -> KeptFile {
         let database = path.file_name().and_then(|file| database_of(file.to_str()?)).unwrap_or_default();
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display().to_string();
-        let is_plain = path.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
-        let word = if is_plain { path.clone() } else { format!("'{}'", path.replace('\'', r"'\''")) };
-        KeptFile { adopt: format!("quire restore {word} --db {database} --force"), path }
+        KeptFile { adopt: format!("quire restore {} --db {database} --force", quoted(&path)), path }
     }
 }
 
