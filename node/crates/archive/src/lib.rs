@@ -39,6 +39,7 @@ mod tests;
 pub mod url;
 
 use std::path::PathBuf;
+use std::time::Duration;
 use tokio::task::JoinError;
 
 /// The manifest's file name.
@@ -105,9 +106,55 @@ pub enum ArchiveError {
     /// The archive's history has diverged from the cluster's.
     #[error("{0}")]
     Diverged(String),
-    /// A local failure, such as an unreadable database or log, or a timeout.
-    #[error("{0}")]
-    Node(String),
+    /// The store has not responded in time.
+    #[error(transparent)]
+    TimedOut(#[from] StoreTimeout),
+    /// The store has lost the parts of the multipart upload to this path.
+    #[error("{0}: the store has lost the uploaded parts")]
+    PartsLost(String),
+    /// A conditional write has conflicted with another one that isn't finished.
+    #[error("the store is still busy with another write of the same object")]
+    WriteConflict,
+    /// Another node has claimed the archive since this one did.
+    #[error("another node is taking it over")]
+    ClaimLost,
+    /// The last bytes of a file could not be written to a directory.
+    #[error(transparent)]
+    Flush(std::io::Error),
+    /// A journal could not be compressed.
+    #[error(transparent)]
+    Compress(std::io::Error),
+    /// A file could not be encrypted.
+    #[error("can't encrypt a file: {0}")]
+    Encrypt(age::EncryptError),
+    /// A manifest or a takeover record could not be serialized.
+    #[error(transparent)]
+    Serialize(serde_json::Error),
+    /// A task has panicked, or was cancelled.
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
+
+/// A request to the store that got no response in time.
+#[derive(Debug, thiserror::Error)]
+pub enum StoreTimeout {
+    /// A small request, with this timeout.
+    #[error("the store has not responded within {0:?}")]
+    Request(Duration),
+    /// A download has stalled.
+    #[error("{path}: received nothing for {timeout:?}")]
+    Download {
+        /// The file's path in the archive.
+        path: String,
+        /// For how long.
+        timeout: Duration,
+    },
+    /// The request to abort a multipart upload.
+    #[error("the request to abort the upload timed out")]
+    Abort,
+    /// A request of the witness, in each of its attempts.
+    #[error("the store doesn't respond")]
+    Witness,
 }
 
 /// How rustls begins the message for a certificate that it doesn't accept. The error's type is hidden in an I/O error.
@@ -151,12 +198,6 @@ fn has_code(error: &object_store::Error, codes: &[&str]) -> bool {
 impl From<object_store::Error> for ArchiveError {
     fn from(error: object_store::Error) -> ArchiveError {
         ArchiveError::Store(error)
-    }
-}
-
-impl From<JoinError> for ArchiveError {
-    fn from(error: JoinError) -> ArchiveError {
-        ArchiveError::Node(error.to_string())
     }
 }
 

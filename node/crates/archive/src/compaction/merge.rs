@@ -208,7 +208,7 @@ async fn merge_pages(folder: &Folder, files: &[File], file: File) -> Result<(), 
 /// Concatenates journals, without duplicates.
 async fn merge_journals(folder: &Folder, files: &[File], file: File) -> Result<(), ArchiveError> {
     let mut upload = folder.create(file, files.last().map_or(0, |last| last.changed));
-    let failed = |error: std::io::Error| ArchiveError::Node(error.to_string());
+    let failed = ArchiveError::Compress;
     let (mut encoder, mut newest) = (journal::JournalEncoder::new().map_err(failed)?, 0);
     for file in files {
         let (mut journal, mut is_new) = (Journal::open(folder, file).await?, true);

@@ -60,7 +60,7 @@ impl Encryption {
         }
         let (encryptor, plain) = (self.encryptor.clone(), std::mem::take(&mut self.pending));
         let encrypted = spawn_blocking(move || lock(&encryptor).encrypt(&plain, is_last)).await?;
-        encrypted.map_err(|error| ArchiveError::Node(format!("can't encrypt a file: {error}")))
+        encrypted.map_err(ArchiveError::Encrypt)
     }
 }
 

@@ -125,7 +125,7 @@ impl DirectoryUpload {
 
     pub(super) async fn finish(mut self) -> Result<(), ArchiveError> {
         use tokio::io::AsyncWriteExt as _;
-        self.writer.shutdown().await.map_err(|error| ArchiveError::Node(error.to_string()))?;
+        self.writer.shutdown().await.map_err(ArchiveError::Flush)?;
         let time = SystemTime::UNIX_EPOCH + Duration::from_millis(self.time);
         let synced = async {
             let file = self.file.clone();

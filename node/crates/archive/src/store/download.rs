@@ -1,7 +1,7 @@
 //! Streams a file from the store, without an overall timeout. If the connection stalls or breaks, the download
 //! resumes with a range request.
 
-use crate::{ArchiveError, corrupt};
+use crate::{ArchiveError, StoreTimeout, corrupt};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
@@ -59,7 +59,7 @@ impl Download {
                     corrupt(&self.name, format!("received only {} of {} bytes", self.received, self.size))
                 }
                 Ok(Err(error)) => error.into(),
-                Err(_) => ArchiveError::Node(format!("{}: received nothing for {READ_TIMEOUT:?}", self.name)),
+                Err(_) => StoreTimeout::Download { path: self.name.clone(), timeout: READ_TIMEOUT }.into(),
             };
             loop {
                 self.attempts += 1;

@@ -415,7 +415,7 @@ impl Archive {
         value: &impl Serialize,
         mode: PutMode,
     ) -> Result<Option<String>, ArchiveError> {
-        let text = serde_json::to_vec_pretty(value).map_err(|error| ArchiveError::Node(error.to_string()))?;
+        let text = serde_json::to_vec_pretty(value).map_err(ArchiveError::Serialize)?;
         let written = self.store.put_opts(path, text.into(), mode.into()).await?;
         if !self.is_directory() && *path == self.manifest_path() {
             self.manifest_pacer.record_write();

@@ -33,10 +33,10 @@ pub(crate) use manifest::VERSION;
 pub use manifest::{ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL};
 pub use takeover::{Takeover, Takeovers};
 
-use super::ArchiveError;
 use super::format::chain::{ArchiveFiles, File, JOURNAL};
 use super::format::journal::JournalEncoder;
 use super::history::point_in_time::rfc3339;
+use super::{ArchiveError, StoreTimeout};
 use crate::key::{ArchiveKeys, KeyError};
 use crate::url::{URL_HELP, archive_url, is_encrypted, store_url, url_problem};
 use bytes::Bytes;
@@ -277,10 +277,10 @@ impl Archive {
     }
 
     /// Runs requests for one database, but gives up if they take long while the store refuses requests.
-    pub async fn unless_failing<T>(
+    pub async fn unless_failing<T, E: From<ArchiveError>>(
         &self,
-        requests: impl Future<Output = Result<T, ArchiveError>>,
-    ) -> Result<T, ArchiveError> {
+        requests: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
         /// A node that stops has little time for the other databases.
         const CHECK_INTERVAL: Duration = Duration::from_secs(5);
         let mut requests = std::pin::pin!(requests);
@@ -289,10 +289,8 @@ impl Archive {
                 return done;
             }
             if let Some(why) = self.retried_error() {
-                return Err(ArchiveError::Store(object_store::Error::Generic {
-                    store: "object",
-                    source: why.into(),
-                }));
+                let error = object_store::Error::Generic { store: "object", source: why.into() };
+                return Err(ArchiveError::Store(error).into());
             }
         }
     }
@@ -427,7 +425,7 @@ impl Folder {
     /// missing files would look the same as a dropped database.
     pub async fn upload_tombstone(&self, (min, max): (u64, u64), time: u64) -> Result<(), ArchiveError> {
         let journal = JournalEncoder::new().and_then(JournalEncoder::finish);
-        let journal = journal.map_err(|error| ArchiveError::Node(error.to_string()))?;
+        let journal = journal.map_err(ArchiveError::Compress)?;
         self.begin_upload(File::new(JOURNAL, min, max), time).finish(journal).await
     }
 
@@ -469,6 +467,6 @@ pub(super) async fn with_timeout<T>(
 ) -> Result<T, ArchiveError> {
     match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         Ok(done) => Ok(done?),
-        Err(_) => Err(ArchiveError::Node(format!("the store has not responded within {REQUEST_TIMEOUT:?}"))),
+        Err(_) => Err(StoreTimeout::Request(REQUEST_TIMEOUT).into()),
     }
 }

@@ -7,7 +7,7 @@
 use super::client::{StoreClient, UploadStore};
 use super::open_uploads::{OpenUpload, OpenUploads, UploadMarker};
 use super::retry::{Retrier, lacks_parts};
-use crate::ArchiveError;
+use crate::{ArchiveError, StoreTimeout};
 use object_store::multipart::PartId;
 use object_store::path::Path;
 use object_store::{Attributes, Error, ObjectStoreExt as _, PutMultipartOptions, PutOptions, PutPayload};
@@ -69,7 +69,7 @@ impl UploadClient {
         match timeout(ABORT_TIMEOUT, self.store.abort_multipart(path, upload)).await {
             Ok(Ok(()) | Err(Error::NotFound { .. })) => Ok(()),
             Ok(Err(error)) => Err(error.into()),
-            Err(_) => Err(ArchiveError::Node("the request to abort the upload timed out".into())),
+            Err(_) => Err(StoreTimeout::Abort.into()),
         }
     }
 }
@@ -224,10 +224,7 @@ impl StoreUpload {
             marker.remove();
         }
         let lost = |error| match error {
-            Error::NotFound { .. } => {
-                let why = format!("{}: the store has lost the uploaded parts", self.path);
-                ArchiveError::Node(why)
-            }
+            Error::NotFound { .. } => ArchiveError::PartsLost(self.path.to_string()),
             error => error.into(),
         };
         done.map_err(lost)

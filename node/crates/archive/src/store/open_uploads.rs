@@ -148,7 +148,7 @@ mod tests {
         let abort = async |is_done: bool| {
             let abort = async |open_upload: OpenUpload| {
                 aborted.borrow_mut().push(open_upload.upload);
-                if is_done { Ok(()) } else { Err(ArchiveError::Node("away".into())) }
+                if is_done { Ok(()) } else { Err(crate::StoreTimeout::Abort.into()) }
             };
             unfinished.abort(abort).await;
         };

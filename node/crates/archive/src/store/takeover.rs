@@ -174,7 +174,7 @@ impl Archive {
         let after = self.takeovers().await?;
         match after.owner == before.owner && after.is_sole_latest(&takeover) {
             true => Ok(takeover),
-            false => Err(lost()),
+            false => Err(ArchiveError::ClaimLost),
         }
     }
 
@@ -206,7 +206,7 @@ impl Archive {
         // A claim with the same first entry was written after this one, so its restorer gives up.
         match self.takeovers().await?.begun.last().is_some_and(|latest| latest.first == takeover.first) {
             true => Ok(()),
-            false => Err(lost()),
+            false => Err(ArchiveError::ClaimLost),
         }
     }
 
@@ -223,10 +223,6 @@ impl Archive {
         self.replace_manifest(manifest, manifest).await?;
         self.check_claim(takeover).await
     }
-}
-
-fn lost() -> ArchiveError {
-    ArchiveError::Node("another node is taking it over".into())
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@
 use super::Archive;
 use super::client::endpoint;
 use super::pacer::{WRITE_INTERVAL, WritePacer};
-use crate::{ArchiveError, corrupt, has_code};
+use crate::{ArchiveError, StoreTimeout, corrupt, has_code};
 use futures_util::future::join_all;
 use object_store::path::Path;
 use object_store::{Error, ObjectStoreExt as _, PutMode};
@@ -148,7 +148,7 @@ impl WitnessStore {
                 Ok(Ok(true)) => winners.push(racer.to_string()),
                 Ok(Ok(false)) => {}
                 Ok(Err(error)) => last_error = Some(error),
-                Err(_) => last_error = Some(no_response()),
+                Err(_) => last_error = Some(StoreTimeout::Witness.into()),
             }
         }
         if winners.len() > 1 {
@@ -162,7 +162,7 @@ impl WitnessStore {
         if stored.is_none() {
             return Err(match last_error {
                 Some(ArchiveError::Store(error)) if is_not_implemented(&error) => WitnessError::Unsupported,
-                error => error.unwrap_or_else(conflict).into(),
+                error => error.unwrap_or(ArchiveError::WriteConflict).into(),
             });
         }
         // A rate limit may have refused the losers, even if the store ignores their condition.
@@ -205,7 +205,7 @@ impl WitnessStore {
         if self.create(path, content).await? || self.read(path).await?.is_some() {
             Ok(())
         } else {
-            Err(conflict())
+            Err(ArchiveError::WriteConflict)
         }
     }
 
@@ -240,15 +240,7 @@ where
             return result;
         }
     }
-    Err(no_response())
-}
-
-fn no_response() -> ArchiveError {
-    ArchiveError::Node("the store doesn't respond".into())
-}
-
-fn conflict() -> ArchiveError {
-    ArchiveError::Node("the store is still busy with another write of the same object".into())
+    Err(StoreTimeout::Witness.into())
 }
 
 fn is_not_implemented(error: &Error) -> bool {

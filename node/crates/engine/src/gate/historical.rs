@@ -2,8 +2,8 @@
 
 use super::session::{Session, SessionError};
 use crate::node::Node;
+use crate::node::archived::HistoryError;
 use futures_util::future::BoxFuture;
-use quire_node_archive::ArchiveError;
 use quire_node_archive::history::point_in_time::PointInTime;
 use quire_node_archive::history::view::HistoricalView;
 use quire_vfs::format::PageNo;
@@ -29,7 +29,7 @@ pub trait ViewSource: Send + Sync {
         database: &'a str,
         point: PointInTime,
         max_wait: Duration,
-    ) -> BoxFuture<'a, Result<Arc<HistoricalView>, ArchiveError>>;
+    ) -> BoxFuture<'a, Result<Arc<HistoricalView>, HistoryError>>;
 }
 
 impl Session {

@@ -13,6 +13,7 @@ use crate::gate::historical::ViewSource;
 use crate::gate::session;
 use crate::maintenance::checkpointer::checkpoint_all;
 use crate::node::Node;
+use crate::node::archived::HistoryError;
 use crate::node::machine::Machine;
 use crate::runtime::boot::Boot;
 use crate::runtime::clock;
@@ -311,7 +312,7 @@ impl ViewSource for NoHistory {
         database: &'a str,
         _: PointInTime,
         _: Duration,
-    ) -> BoxFuture<'a, Result<Arc<HistoricalView>, ArchiveError>> {
-        Box::pin(async { Err(ArchiveError::Empty(database.to_owned())) })
+    ) -> BoxFuture<'a, Result<Arc<HistoricalView>, HistoryError>> {
+        Box::pin(async { Err(ArchiveError::Empty(database.to_owned()).into()) })
     }
 }

@@ -13,6 +13,7 @@
 //! `stage` runs steps 1 to 5, and `install` step 6. The data directory counts as empty until then, so a restart
 //! after a crash repeats the steps. `--restore-from` skips the steps that write to the archive.
 
+use super::error::UploaderError;
 use super::lineage::{may_take_over, writer};
 use super::settings;
 use super::upload::LargeUpload;
@@ -140,16 +141,20 @@ async fn stage(
             }
             Ok(None) if takes_over => {}
             Ok(None) => return Err(BootstrapError::EmptySource(url)),
-            Err(ArchiveError::Diverged(why)) => return Err(BootstrapError::Diverged(why)),
-            Err(ArchiveError::Key(error)) => return Err(BootstrapError::Key { url, error }),
-            Err(
+            Err(UploaderError::Archive(ArchiveError::Diverged(why))) => {
+                return Err(BootstrapError::Diverged(why));
+            }
+            Err(UploaderError::Archive(ArchiveError::Key(error))) => {
+                return Err(BootstrapError::Key { url, error });
+            }
+            Err(UploaderError::Archive(
                 why @ (ArchiveError::Url { .. }
                 | ArchiveError::Corrupt { .. }
                 | ArchiveError::Missing(_)
                 | ArchiveError::Gap(_)
                 | ArchiveError::NotYetArchived(_)
                 | ArchiveError::Empty(_)),
-            ) => return Err(BootstrapError::Unrestorable { url, error: Box::new(why) }),
+            )) => return Err(BootstrapError::Unrestorable { url, error: Box::new(why) }),
             Err(why) => return Ok(RestoreAttempt::Wait(format!("waiting for the archive {url}: {why}"))),
         }
     }
@@ -189,11 +194,11 @@ fn staging_dir(node: &Node) -> PathBuf {
 async fn restore_on_thread(
     node: &Arc<Node>,
     source: Source,
-) -> Result<Result<Option<Restoration>, ArchiveError>, JoinError> {
+) -> Result<Result<Option<Restoration>, UploaderError>, JoinError> {
     let (owned_node, url) = (node.clone(), source.url.clone());
     let mut attempt = spawn_blocking(move || {
         let runtime = Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| ArchiveError::Node(error.to_string()))?;
+        let runtime = runtime.map_err(UploaderError::Runtime)?;
         runtime.block_on(try_restore(&owned_node, &source))
     });
     if let Ok(done) = timeout(REPORT_WAIT_AFTER, &mut attempt).await {
@@ -207,15 +212,15 @@ async fn restore_on_thread(
 
 impl Source {
     /// Fails unless this node may still start the cluster.
-    async fn check_peers(&self) -> Result<(), ArchiveError> {
+    async fn check_peers(&self) -> Result<(), UploaderError> {
         match (self.peers_are_empty)().await {
             true => Ok(()),
-            false => Err(ArchiveError::Node("the other nodes are no longer known to be empty".into())),
+            false => Err(UploaderError::PeersNotEmpty),
         }
     }
 }
 
-async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>, ArchiveError> {
+async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>, UploaderError> {
     let &Source { ref url, takes_over, joiners, .. } = source;
     let voters = node.lifecycle().plan().founders.unwrap_or(1);
     let archive = Archive::open(url, takes_over)?;
@@ -227,11 +232,12 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
     archive.list_all(|_, files| last = last.max(files.last_file().map(|file| file.max))).await?;
     let Some(last) = last else {
         if takes_over && takeovers.owner.is_some() {
-            return Err(ArchiveError::Diverged(format!(
+            let why = format!(
                 "the archive {url} is empty, but its folder {TAKEOVERS} shows that it belongs to another cluster. If \
                  that cluster is gone for good, remove {}/{TAKEOVERS}; otherwise pass a new --archive",
                 store_url(url).trim_end_matches('/')
-            )));
+            );
+            return Err(ArchiveError::Diverged(why).into());
         }
         return Ok(None);
     };
@@ -241,9 +247,8 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
     };
     if takes_over {
         if let Some(why) = old.superseded_reason(url) {
-            return Err(ArchiveError::Diverged(format!(
-                "{why}. To start from it anyway, use --restore-from {url}"
-            )));
+            let why = format!("{why}. To start from it anyway, use --restore-from {url}");
+            return Err(ArchiveError::Diverged(why).into());
         }
         check_founders(node, &old, voters + joiners)?;
         // Files alone have no owner.
@@ -267,7 +272,7 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
     }
 
     let next_span = (last.max(old.index) / EPOCH_SPAN + 1).saturating_mul(EPOCH_SPAN);
-    let id = epoch_id().map_err(|error| ArchiveError::Node(error.to_string()))?;
+    let id = epoch_id()?;
     let settings = settings::restored(node, url, &old, takes_over);
     if !takes_over {
         let position = LogPosition { term: 0, leader: node.id(), index: next_span };
@@ -341,16 +346,12 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
 }
 
 /// Fails while other members of the archive's cluster may return.
-fn check_founders(node: &Node, manifest: &ArchiveManifest, empty_nodes: usize) -> Result<(), ArchiveError> {
+fn check_founders(node: &Node, manifest: &ArchiveManifest, empty_nodes: usize) -> Result<(), UploaderError> {
     let voters = manifest.writer.as_ref().map_or(1, |writer| writer.voters);
     if empty_nodes >= voters || node.config().archive_takeover {
         return Ok(());
     }
-    Err(ArchiveError::Node(format!(
-        "its cluster has {voters} voters, and the others may still have their disks. Start this node on an empty \
-         directory, with --join and a new --node-id. If all disks are lost, use --archive-takeover, or \
-         --bootstrap-expect {voters} on that many nodes"
-    )))
+    Err(UploaderError::VotersMayReturn(voters))
 }
 
 /// Runs `work` while renewing the lease, so that other empty nodes wait. Fails unless the claim still holds afterwards.
@@ -358,8 +359,8 @@ async fn with_lease<T>(
     archive: &Archive,
     takeover: &Takeover,
     manifest: &ArchiveManifest,
-    work: impl Future<Output = Result<T, ArchiveError>>,
-) -> Result<T, ArchiveError> {
+    work: impl Future<Output = Result<T, UploaderError>>,
+) -> Result<T, UploaderError> {
     let renewals = async {
         loop {
             sleep(MANIFEST_REFRESH_INTERVAL / 2).await;
@@ -370,9 +371,10 @@ async fn with_lease<T>(
     };
     let done = tokio::select! {
         done = work => done,
-        lost = renewals => Err(lost),
+        lost = renewals => Err(lost.into()),
     }?;
-    renew_lease(archive, takeover, manifest).await.map(|()| done)
+    renew_lease(archive, takeover, manifest).await?;
+    Ok(done)
 }
 
 /// Rewrites the manifest with the current time, unless another node has claimed or reclaimed the archive.
@@ -394,7 +396,7 @@ async fn restore_all(
     archive: &Archive,
     manifest: &ArchiveManifest,
     position: LogPosition,
-) -> Result<Vec<(DbDescriptor, RestoredFile)>, ArchiveError> {
+) -> Result<Vec<(DbDescriptor, RestoredFile)>, UploaderError> {
     let (names, staging) = (archive.existing_databases().await?, staging_dir(node));
     DirBuilder::new()
         .recursive(true)
@@ -424,7 +426,7 @@ async fn restore_all(
         let id = DbId(id.map(|(id, _)| *id).or_else(|| unused.next()).unwrap_or(position.index));
         let database = DbDescriptor { id, name, page_size: state.page_size };
         let file = RestoredFile::prepare(&file, state.page_size, state.checksum, (state.index, state.time));
-        databases.push((database, file.map_err(|error| ArchiveError::Node(error.to_string()))?));
+        databases.push((database, file.map_err(|error| UploaderError::RestoredFile(error.into()))?));
     }
     Ok(databases)
 }
@@ -436,7 +438,7 @@ async fn append_restored(
     database: &DbDescriptor,
     file: &RestoredFile,
     first: u64,
-) -> Result<(), ArchiveError> {
+) -> Result<(), UploaderError> {
     let (folder, size) = (archive.of(&database.name), database.page_size);
     let ((mut last, mut time), mut pages) = (file.archived, vec![PageNo(1)]);
     if folder.list().await?.newest() > Some(last) {
@@ -465,7 +467,7 @@ async fn append_restored(
                 .map_err(failed)?;
             body.extend_from_slice(&image);
         }
-        Ok::<_, ArchiveError>(Bytes::from(body))
+        Ok::<_, UploaderError>(Bytes::from(body))
     };
     let time = node.machine().commit_clock().clock().max(time);
     let upload = LargeUpload {

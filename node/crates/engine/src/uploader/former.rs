@@ -4,6 +4,7 @@
 //! Every node does that for each change of the setting in the log. The archive in effect on a node would show too few
 //! of them: a node that starts with a changed flag never has the former archive in effect.
 
+use super::error::UploaderError;
 use super::{lineage, open_archive};
 use crate::cluster::read_index;
 use crate::node::archived::{ROTATE_KEY, describe_kept_key};
@@ -65,14 +66,14 @@ async fn supersede(node: &Arc<Node>, url: &str) -> Option<String> {
             match lineage::supersede(node, &archive, &successor).await {
                 // After a rotation, a node without the old key may replay the switch.
                 Err(ArchiveError::Key(_)) if is_marked(&archive).await? => Ok(None),
-                done => done.map(|()| archive.key_fingerprint()),
+                done => Ok(done.map(|()| archive.key_fingerprint())?),
             }
         };
         match marked.await {
             Ok(fingerprint) => return fingerprint,
-            Err(ArchiveError::DirectoryMissing(_)) => return None,
+            Err(UploaderError::Archive(ArchiveError::DirectoryMissing(_))) => return None,
             // The leader's last write, or another member's mark, came in between.
-            Err(ArchiveError::ManifestChanged) => {
+            Err(why) if why.needs_reload() => {
                 sleep(CONFLICT_BACKOFF).await;
                 continue;
             }

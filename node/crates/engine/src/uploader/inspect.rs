@@ -6,6 +6,7 @@
 //! | is corrupt, or in cold storage | it is reported, and checked again | the database gets a new snapshot |
 //! | is refused by the store | the same | the database is [stalled](super::queue) until the file can be read |
 
+use super::error::UploaderError;
 use super::lineage::{check_file, check_files};
 use super::{DatabaseState, Uploader};
 use crate::node::archived::ShutdownPhase;
@@ -74,7 +75,7 @@ async fn list(archive: &Archive, name: &str, id: DbId, recorded: u64) -> Result<
 impl Uploader<'_> {
     /// Before a database's first entry, at `index`: finds the files that an earlier leader uploaded after its last write
     /// of the manifest.
-    pub(super) async fn find_unrecorded_files(&mut self, id: DbId, index: u64) -> Result<(), ArchiveError> {
+    pub(super) async fn find_unrecorded_files(&mut self, id: DbId, index: u64) -> Result<(), UploaderError> {
         let is_stalled = self.is_stalled(id);
         let Some(state) = self.states.get_mut(&id).filter(|state| !state.has_listed_files && !is_stalled)
         else {
@@ -116,7 +117,7 @@ impl Uploader<'_> {
     }
 
     /// Describes the first database that has an unreadable file, and checks that file again from time to time.
-    pub(super) fn poll_unreadable(&mut self) -> Result<Option<String>, ArchiveError> {
+    pub(super) fn poll_unreadable(&mut self) -> Result<Option<String>, UploaderError> {
         while let Some(done) = self.rechecks.try_join_next() {
             let (id, unreadable) = done?;
             if let Some(state) = self.states.get_mut(&id).filter(|state| state.unreadable.is_some()) {

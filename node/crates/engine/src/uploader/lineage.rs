@@ -8,6 +8,7 @@
 //! | a running member has met the last writer as a member; or else that has stopped cleanly, or its lease has expired | a copy of a running cluster, or one recovered from it |
 
 use super::MANIFEST_INTERVAL;
+use super::error::UploaderError;
 use super::inspect::UnreadableFile;
 use crate::cluster::{PeerRequest, PeerResponse, call, names, voters};
 use crate::node::Node;
@@ -58,8 +59,8 @@ pub(super) async fn may_take_over(
     archive: &Archive,
     manifest: &ArchiveManifest,
     margin: Duration,
-    advice: &str,
-) -> Result<(), ArchiveError> {
+    advice: &'static str,
+) -> Result<(), UploaderError> {
     let other = manifest.writer.as_ref();
     if node.config().archive_takeover
         || other.is_some_and(|other| other.instance == node.archive().instance())
@@ -67,11 +68,8 @@ pub(super) async fn may_take_over(
         return Ok(());
     }
     let Some(left) = remaining_lease(node, archive, manifest, margin).await? else { return Ok(()) };
-    Err(ArchiveError::Node(format!(
-        "this node takes it over in {} s, unless it is written again: {} may still be writing it. {advice}",
-        left.as_secs() + 1,
-        other.map_or("another node".to_owned(), ToString::to_string)
-    )))
+    let writer = other.map_or("another node".to_owned(), ToString::to_string);
+    Err(UploaderError::Leased { seconds: left.as_secs() + 1, writer, advice })
 }
 
 async fn remaining_lease(
@@ -91,7 +89,7 @@ pub(super) async fn verify(
     node: &Arc<Node>,
     archive: &Archive,
     manifest: &ArchiveManifest,
-) -> Result<UnreadableFiles, ArchiveError> {
+) -> Result<UnreadableFiles, UploaderError> {
     let mut history = manifest.clone();
     // A restore that was abandoned before it appended anything has only claimed the archive. `--archive-takeover`
     // doesn't end that lease: if this node still had the flag, no restore could ever take over from it.
@@ -101,12 +99,10 @@ pub(super) async fn verify(
         history.epochs.pop();
     }
     let unreadable = match check(node, archive, &history).await {
-        Err(ArchiveError::Diverged(_)) if is_leader(node) => {
+        Err(why) if why.is_diverged() && is_leader(node) => {
             // A new leader may not have applied all that is committed.
             let index = node.raft().read_barrier(BARRIER_TIMEOUT).await;
-            let unconfirmed =
-                |why| ArchiveError::Node(format!("the archive can't be compared with the log now: {why}"));
-            node.wait_dispatched(index.map_err(unconfirmed)?).await;
+            node.wait_dispatched(index.map_err(UploaderError::Unconfirmed)?).await;
             check(node, archive, &history).await
         }
         checked => checked,
@@ -171,7 +167,7 @@ pub(super) async fn meet_leaders(node: &Arc<Node>) {
 }
 
 /// Like [`verify`], for an archive without a manifest.
-pub(super) async fn verify_files(node: &Arc<Node>, archive: &Archive) -> Result<(), ArchiveError> {
+pub(super) async fn verify_files(node: &Arc<Node>, archive: &Archive) -> Result<(), UploaderError> {
     let term = node.raft().term_at(0).unwrap_or_default();
     verify(node, archive, &ArchiveManifest { cluster: node.cluster_id(), term, ..ArchiveManifest::default() })
         .await
@@ -220,19 +216,19 @@ async fn check(
     node: &Node,
     archive: &Archive,
     manifest: &ArchiveManifest,
-) -> Result<UnreadableFiles, ArchiveError> {
+) -> Result<UnreadableFiles, UploaderError> {
     let settings = node.settings().cluster().borrow().clone();
     if manifest.epochs.is_empty() && manifest.cluster != node.cluster_id() {
-        return Err(another_cluster());
+        return Err(another_cluster().into());
     }
     let limit = branch_point(&settings, manifest)?;
     if manifest.index > limit.min(node.dispatched_index()) || has_other_term(node, manifest) {
-        return Err(lost_transactions(manifest.index));
+        return Err(lost_transactions(manifest.index).into());
     }
     let mut newest = Vec::new();
     archive.list_all(|name, files| newest.extend(files.last_file().map(|file| (name, file)))).await?;
     if let Some((_, file)) = newest.iter().find(|(_, file)| file.max > limit) {
-        return Err(lost_transactions(file.max));
+        return Err(lost_transactions(file.max).into());
     }
     check_files(node, archive, newest).await
 }
@@ -296,22 +292,29 @@ pub(super) async fn check_files(
     node: &Node,
     archive: &Archive,
     newest: Vec<(String, File)>,
-) -> Result<UnreadableFiles, ArchiveError> {
+) -> Result<UnreadableFiles, UploaderError> {
     let checks = newest.into_iter().map(|(name, file)| async move {
         match archive.unless_failing(check_file(node, archive.of(&name), file)).await {
             Ok(()) => Ok(None),
-            Err(why @ (ArchiveError::Diverged(_) | ArchiveError::Node(_))) => Err(why),
-            Err(why) => Ok(Some((name, UnreadableFile { file, why }))),
+            Err(UploaderError::Archive(why)) if is_fault_of_file(&why) => {
+                Ok(Some((name, UnreadableFile { file, why })))
+            }
+            Err(why) => Err(why),
         }
     });
     let checked = stream::iter(checks.collect::<Vec<_>>()).buffer_unordered(MAX_CONCURRENT_CHECKS);
     checked.try_filter_map(future::ok).try_collect().await
 }
 
-pub(super) async fn check_file(node: &Node, folder: Folder, file: File) -> Result<(), ArchiveError> {
+/// Whether the error of a file's check concerns only that file, and not the history, the network or this node.
+fn is_fault_of_file(error: &ArchiveError) -> bool {
+    !matches!(error, ArchiveError::Diverged(_) | ArchiveError::TimedOut(_) | ArchiveError::Task(_))
+}
+
+pub(super) async fn check_file(node: &Node, folder: Folder, file: File) -> Result<(), UploaderError> {
     if file.max > node.dispatched_index() {
         // A follower that uploads during shutdown may not know of the last commits.
-        return if is_leader(node) { Err(lost_transactions(file.max)) } else { Ok(()) };
+        return if is_leader(node) { Err(lost_transactions(file.max).into()) } else { Ok(()) };
     }
     let state = match file.level {
         JOURNAL => {
@@ -321,11 +324,11 @@ pub(super) async fn check_file(node: &Node, folder: Folder, file: File) -> Resul
     };
     match state {
         Ok(Some((index, checksum))) if !is_consistent(node, &folder.database, index, checksum).await? => {
-            Err(lost_transactions(index))
+            Err(lost_transactions(index).into())
         }
         // The survey handles files that are missing.
         Ok(_) | Err(ArchiveError::Store(object_store::Error::NotFound { .. })) => Ok(()),
-        Err(error) => Err(error),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -336,7 +339,7 @@ async fn is_consistent(
     name: &str,
     index: u64,
     checksum: DbChecksum,
-) -> Result<bool, ArchiveError> {
+) -> Result<bool, UploaderError> {
     let id = node.registry().id_of(name).filter(|id| id.0 <= index);
     let head = id.and_then(|id| node.context().heads().get(id)).filter(|head| head.is_verified());
     match head {
@@ -349,8 +352,7 @@ async fn is_consistent(
     if node.raft_status().purged_index >= Some(index) {
         return Ok(true);
     }
-    let entries =
-        node.raft().entries(index, index + 1).await.map_err(|error| ArchiveError::Node(error.to_string()))?;
+    let entries = node.raft().entries(index, index + 1).await.map_err(UploaderError::Log)?;
     let Some(entry) = entries.first().filter(|entry| entry.position.index == index) else { return Ok(true) };
     let Payload::Command(bytes) = &entry.payload else { return Ok(false) };
     Ok(match Command::decode(bytes) {

@@ -2,8 +2,8 @@
 //! that aren't uploaded yet.
 
 use crate::node::Node;
+use crate::node::archived::{LogEntryError, LogEntryFault};
 use bytes::Bytes;
-use quire_node_archive::ArchiveError;
 use quire_node_archive::history::view::{HistoricalView, LocalPages, LocalReplica};
 use quire_node_core::command::{Command, timestamp_of};
 use quire_node_core::cursor::{Cursor, Effect};
@@ -16,20 +16,16 @@ const MAX_LOG_BYTES: u64 = 32 << 20;
 /// The maximum number of page hashes that one view keeps (16 MiB).
 const MAX_HASHED_PAGES: u32 = 1 << 20;
 
-fn failed(index: u64) -> impl Fn(&dyn std::fmt::Display) -> ArchiveError {
-    move |why| ArchiveError::Node(format!("log entry {index}: {why}"))
-}
-
 /// Reads the part of a large transaction that is in log entry `index`, and returns its pages.
-pub async fn read_part(node: &Node, index: u64) -> Result<Bytes, ArchiveError> {
-    let failed = failed(index);
-    let entries = node.raft().entries(index, index + 1).await.map_err(|error| failed(&error))?;
+pub async fn read_part(node: &Node, index: u64) -> Result<Bytes, LogEntryError> {
+    let entries =
+        node.raft().entries(index, index + 1).await.map_err(|error| LogEntryError::new(index, error))?;
     let Some(Committed { payload: Payload::Command(bytes), .. }) = entries.first() else {
-        return Err(failed(&"it was purged"));
+        return Err(LogEntryError::new(index, LogEntryFault::Purged));
     };
     match Command::decode(bytes) {
         Ok(Command::Part { body, .. }) => Ok(body),
-        _ => Err(failed(&"it is not a part of a large transaction")),
+        _ => Err(LogEntryError::new(index, LogEntryFault::NotAPart)),
     }
 }
 
@@ -41,14 +37,15 @@ pub(super) async fn add_recent(
     node: &Node,
     recorded: u64,
     through: u64,
-) -> Result<bool, ArchiveError> {
+) -> Result<bool, LogEntryError> {
     let Some(id) = node.registry().id_of(view.database()) else { return Ok(false) };
     if node.raft().bytes_after(recorded) > MAX_LOG_BYTES {
         return Ok(false);
     }
     let (mut cursor, mut next) = (Cursor::new(view.index.max(id.0)), recorded + 1);
     while next <= through {
-        let entries = node.raft().entries(next, through + 1).await.map_err(|error| failed(next)(&error))?;
+        let entries =
+            node.raft().entries(next, through + 1).await.map_err(|error| LogEntryError::new(next, error))?;
         if entries.first().is_none_or(|first| first.position.index != next) {
             return Ok(false); // Purged meanwhile: the archive has it by now.
         }
@@ -58,17 +55,17 @@ pub(super) async fn add_recent(
                 cursor.new_term(position.term);
                 continue;
             };
-            let failed = failed(position.index);
-            match Command::decode(&bytes).map_err(|error| failed(&error))? {
+            let malformed = |error| LogEntryError::new(position.index, error);
+            match Command::decode(&bytes).map_err(malformed)? {
                 Command::Transaction { head, body } if head.database == id => {
-                    let txn = Transaction::decode(&body).map_err(|error| failed(&error))?;
+                    let txn = Transaction::decode(&body).map_err(malformed)?;
                     match cursor.transaction(node.decision(position.index), position, &head, &txn) {
                         Effect::Nothing => {}
                         Effect::Gap => return Ok(false),
                         Effect::Change(parts) => {
                             for index in parts {
                                 let body = read_part(node, index).await?;
-                                view.apply(&Transaction::decode(&body).map_err(|error| failed(&error))?);
+                                view.apply(&Transaction::decode(&body).map_err(malformed)?);
                             }
                             view.apply(&txn);
                             (view.index, view.checksum) = (position.index, None);
@@ -80,7 +77,7 @@ pub(super) async fn add_recent(
                     }
                 }
                 Command::Part { head, body } if head.database == id => {
-                    let txn = Transaction::decode(&body).map_err(|error| failed(&error))?;
+                    let txn = Transaction::decode(&body).map_err(malformed)?;
                     cursor.part(node.decision(position.index), position, &head, &txn);
                 }
                 Command::Void { database, transaction } if database == id => cursor.void(transaction),

@@ -1,5 +1,6 @@
 //! Archive maintenance: writes the manifest, compacts, and detects missing files. No transaction waits for it.
 
+use super::error::UploaderError;
 use super::inspect::UnreadableFile;
 use super::monitor::record_manifest;
 use super::{MANIFEST_INTERVAL, POLL_INTERVAL, Uploader, lineage, settings};
@@ -35,7 +36,7 @@ const MANIFEST_AFTER_BYTES: u64 = 16 << 20;
 const MAX_CLOCK_STEP_MS: u64 = 3_600_000;
 
 impl Uploader<'_> {
-    pub(super) async fn run_maintenance(&mut self) -> Result<(), ArchiveError> {
+    pub(super) async fn run_maintenance(&mut self) -> Result<(), UploaderError> {
         // Rate-limit maintenance only while uploads are pending. Once they are done, report the last archived entry at
         // once, as a historical read may be waiting for it.
         if self.maintained_at.elapsed() < POLL_INTERVAL && !self.waiting.is_empty() {
@@ -75,7 +76,7 @@ impl Uploader<'_> {
 
     /// Keeps the manifest and the lease current. The final upload writes the manifest only at its end, as that marks a
     /// clean stop.
-    pub(super) async fn refresh_manifest(&mut self) -> Result<(), ArchiveError> {
+    pub(super) async fn refresh_manifest(&mut self) -> Result<(), UploaderError> {
         if self.node.archive().shutdown_phase() != ShutdownPhase::FinalUpload && self.is_manifest_due() {
             self.update_manifest().await?;
         }
@@ -118,7 +119,7 @@ impl Uploader<'_> {
     }
 
     /// Writes the manifest if that is needed, unless another node has changed it.
-    pub(super) async fn update_manifest(&mut self) -> Result<(), ArchiveError> {
+    pub(super) async fn update_manifest(&mut self) -> Result<(), UploaderError> {
         self.manifest_checked_at = Instant::now();
         let written = self.written.clone().unwrap_or_default();
         let archive = self.node.archive();
@@ -128,7 +129,7 @@ impl Uploader<'_> {
             || self.build_manifest().without_times() != written.without_times();
         // An object store charges for requests, so an idle writer reads the manifest only when it renews its lease.
         if !is_due && (!self.archive.is_directory() || self.archive.manifest().await? == self.written) {
-            return record_manifest(self.node, self.written.as_ref());
+            return Ok(record_manifest(self.node, self.written.as_ref())?);
         }
         self.confirm_leadership().await;
         let manifest = self.build_manifest();
@@ -251,7 +252,7 @@ impl Uploader<'_> {
     }
 
     /// Surveys the archive: its size, its oldest state, and missing files.
-    async fn poll_survey(&mut self) -> Result<(), ArchiveError> {
+    async fn poll_survey(&mut self) -> Result<(), UploaderError> {
         while let Some(done) = self.surveys.try_join_next() {
             match done.map_err(ArchiveError::from).flatten() {
                 Ok((found, duration)) => {
@@ -329,10 +330,10 @@ impl Uploader<'_> {
         self.retention().map_or(interval, |_| interval.min(MAX_RETENTION_SURVEY_INTERVAL))
     }
 
-    async fn apply_survey(&mut self, mut found: Survey) -> Result<(), ArchiveError> {
+    async fn apply_survey(&mut self, mut found: Survey) -> Result<(), UploaderError> {
         // A writer that has lost the archive may still have had uploads in flight.
         match lineage::check_files(self.node, self.archive, found.ahead).await {
-            Err(ArchiveError::Diverged(_)) => return Err(ArchiveError::ManifestChanged),
+            Err(why) if why.is_diverged() => return Err(UploaderError::UnknownFile),
             checked => _ = checked?,
         }
         // If such a late upload was a snapshot, Litestream would restore from it until a newer snapshot exists.

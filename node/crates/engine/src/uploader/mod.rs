@@ -14,11 +14,13 @@
 //! | `unencrypted` | reports a plain archive where an encrypted one is expected |
 //! | `inspect` | reads what earlier leaders have archived of each database |
 //! | `bootstrap` | starts a new cluster from the archive |
+//! | `error` | why an attempt has failed |
 //! | `settings` | selects the settings that are archived and restored |
 //! | `shutdown` | lets the last node to stop upload what is left |
 //! | `resolver`, `log` | resolve a request to a historical view, with recent entries from the log |
 
 pub mod bootstrap;
+pub(crate) mod error;
 mod former;
 mod inspect;
 pub(crate) mod lineage;
@@ -37,6 +39,7 @@ mod upload;
 use crate::node::Node;
 use crate::node::archived::ShutdownPhase;
 use bytes::Bytes;
+use error::UploaderError;
 use inspect::UnreadableFile;
 use monitor::{await_successor, record_key, record_manifest};
 use queue::{FinishedUpload, PendingUpload, Restart};
@@ -52,7 +55,6 @@ use snapshot::{DeferredSnapshot, SnapshotUpload};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot::error::RecvError;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
@@ -68,26 +70,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the uploader reads a backlog before it attends to its uploads and the manifest.
 const READ_TIME_SLICE: Duration = Duration::from_millis(200);
 
-/// Runs blocking work on one of the node's threads.
-async fn on_thread<T: Send + 'static>(
-    node: &Node,
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, ArchiveError> {
-    node.context().on_thread(work).await.map_err(thread_failed)
-}
-
-fn thread_failed(_: RecvError) -> ArchiveError {
-    ArchiveError::Node("a thread has failed, or the node is stopping".into())
-}
-
 /// Opens an archive on a thread, as an unavailable network file system hangs.
-pub(crate) async fn open_archive(node: &Node, url: &str, may_create: bool) -> Result<Archive, ArchiveError> {
+pub(crate) async fn open_archive(node: &Node, url: &str, may_create: bool) -> Result<Archive, UploaderError> {
     #[cfg(test)]
     if let Some(archive) = node.context().sim.archive() {
         return Ok(archive);
     }
     let url = url.to_owned();
-    on_thread(node, move || Archive::open(&url, may_create)).await?
+    Ok(node.context().on_thread(move || Archive::open(&url, may_create)).await??)
 }
 
 /// Whether this node has to upload.
@@ -103,7 +93,7 @@ pub(super) fn interval(node: &Node, archive: &Archive) -> Duration {
 }
 
 /// Uploads for as long as this node leads. Returns true if the node is stopping and everything is archived.
-pub(super) async fn run_uploader(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveError> {
+pub(super) async fn run_uploader(node: &Arc<Node>, archive: &Archive) -> Result<bool, UploaderError> {
     let is_leader = node.raft_status().state == ServerState::Leader;
     if !is_leader
         // The archive may have entries that this node doesn't know to be committed yet.
@@ -151,7 +141,7 @@ pub(super) async fn run_uploader(node: &Arc<Node>, archive: &Archive) -> Result<
         if phase == ShutdownPhase::FinalUpload && uploader.is_complete() {
             uploader.update_manifest().await?;
             let delayed = node.archive().status().and_then(|status| status.delayed);
-            return delayed.map_or(Ok(true), |why| Err(ArchiveError::Node(why)));
+            return delayed.map_or(Ok(true), |why| Err(UploaderError::Delayed(why)));
         }
         if has_backlog {
             yield_now().await;
@@ -242,7 +232,7 @@ struct Uploader<'a> {
     /// Databases that need a snapshot, but couldn't be read.
     delayed: BTreeMap<DbId, DeferredSnapshot>,
     /// The running check of an unreadable file, and the delay before the next.
-    rechecks: JoinSet<(DbId, Result<Option<UnreadableFile>, ArchiveError>)>,
+    rechecks: JoinSet<(DbId, Result<Option<UnreadableFile>, UploaderError>)>,
     recheck_delay: Duration,
     /// Databases that need compaction, and the running compaction.
     to_compact: VecDeque<String>,
@@ -294,7 +284,7 @@ impl DatabaseState {
 
 impl<'a> Uploader<'a> {
     /// Resumes where the archive ends.
-    async fn resume(node: &'a Arc<Node>, archive: &'a Archive) -> Result<Uploader<'a>, ArchiveError> {
+    async fn resume(node: &'a Arc<Node>, archive: &'a Archive) -> Result<Uploader<'a>, UploaderError> {
         let now = Instant::now();
         let mut uploader = Uploader {
             node,
@@ -364,9 +354,7 @@ impl<'a> Uploader<'a> {
                 let mut unreadable = lineage::verify(node, archive, &manifest).await?;
                 // The claim removes this mark, and a deposed leader may not know that the setting has changed.
                 if manifest.successor.is_some() && !uploader.confirm_archive_setting().await {
-                    return Err(ArchiveError::Node(
-                        "it is marked as out of date, and no quorum has confirmed that the cluster uses it again".into(),
-                    ));
+                    return Err(UploaderError::Superseded);
                 }
                 // Claim the archive at once, to fence a previous writer.
                 let mut claimed = ArchiveManifest { overwritten_at: None, ..manifest.clone() };
@@ -430,7 +418,7 @@ impl<'a> Uploader<'a> {
     }
 
     /// Queues new transactions from the log, for at most [`READ_TIME_SLICE`].
-    async fn read_log(&mut self) -> Result<(), ArchiveError> {
+    async fn read_log(&mut self) -> Result<(), UploaderError> {
         let began = Instant::now();
         while self.can_read() && began.elapsed() < READ_TIME_SLICE {
             if let Some(entry) = self.read_ahead.pop_front() {
@@ -440,7 +428,7 @@ impl<'a> Uploader<'a> {
             }
             let dispatched = self.node.dispatched_index();
             let entries = self.node.raft().entries(self.next, dispatched + 1).await;
-            let entries = entries.map_err(|error| ArchiveError::Node(error.to_string()))?;
+            let entries = entries.map_err(UploaderError::Log)?;
             // The log returns at least one entry, unless all of them were purged.
             let first = entries.first().map_or(dispatched + 1, |entry| entry.position.index);
             if first > self.next {
@@ -461,20 +449,19 @@ impl<'a> Uploader<'a> {
         Ok(())
     }
 
-    async fn process_entry(&mut self, entry: Committed) -> Result<(), ArchiveError> {
+    async fn process_entry(&mut self, entry: Committed) -> Result<(), UploaderError> {
         let position = entry.position;
         let Payload::Command(bytes) = &entry.payload else {
             self.states.values_mut().for_each(|state| state.cursor.new_term(position.term));
             return Ok(());
         };
-        let malformed =
-            |error: &dyn std::fmt::Display| ArchiveError::Node(format!("log entry {position}: {error}"));
+        let malformed = |error| UploaderError::Malformed { position, error };
         // The entry is committed, and so is everything that was acknowledged before it was proposed.
         self.confirmed_until = self.confirmed_until.max(timestamp_of(bytes).unwrap_or_default());
         let node = self.node;
         let time =
             || timestamp_of(bytes).unwrap_or_else(|| node.machine().commit_clock().time(position.index));
-        let command = Command::decode(bytes).map_err(|error| malformed(&error))?;
+        let command = Command::decode(bytes).map_err(malformed)?;
         if let Command::Transaction { head: TransactionHead { database, .. }, .. }
         | Command::Part { head: TransactionHead { database, .. }, .. }
         | Command::DropDatabase { database } = command
@@ -492,7 +479,7 @@ impl<'a> Uploader<'a> {
                     .or_insert_with(|| DatabaseState::new(&name, position.index, 0));
             }
             Command::Transaction { head, body } => {
-                let txn = Transaction::decode(&body).map_err(|error| malformed(&error))?;
+                let txn = Transaction::decode(&body).map_err(malformed)?;
                 let time = time();
                 let Some(state) = self.states.get_mut(&head.database) else { return Ok(()) };
                 match state.cursor.transaction(node.decision(position.index), position, &head, &txn) {
@@ -521,7 +508,7 @@ impl<'a> Uploader<'a> {
                 }
             }
             Command::Part { head, body } => {
-                let txn = Transaction::decode(&body).map_err(|error| malformed(&error))?;
+                let txn = Transaction::decode(&body).map_err(malformed)?;
                 if let Some(state) = self.states.get_mut(&head.database) {
                     state.cursor.part(node.decision(position.index), position, &head, &txn);
                 }

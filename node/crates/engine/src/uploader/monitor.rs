@@ -2,6 +2,7 @@
 //!
 //! The monitor runs independently of requests to the store, so that a request that hangs is also reported.
 
+use super::error::UploaderError;
 use super::{MANIFEST_INTERVAL, STORE_UPLOAD_INTERVAL, is_uploader, open_archive};
 use crate::cluster::handover;
 use crate::node::Node;
@@ -105,12 +106,12 @@ fn check_clock(node: &Node, since_last: Duration) {
 }
 
 /// Tests whether this node can write the archive, and returns its last entry.
-async fn probe(node: &Node) -> Result<u64, ArchiveError> {
+async fn probe(node: &Node) -> Result<u64, UploaderError> {
     let status = node.archive().status().unwrap_or_default();
     if status.foreign {
-        return Err(ArchiveError::Node("it has the history of another cluster".into()));
+        return Err(UploaderError::Foreign);
     }
-    open_archive(node, &status.url, false).await?.probe(node.id()).await
+    Ok(open_archive(node, &status.url, false).await?.probe(node.id()).await?)
 }
 
 /// Waits for another voter to take over, as this node's log lacks entries that the archive needs. Returns false if no

@@ -11,10 +11,10 @@
 //! upload has ended, the uploader restarts, and reads them from the log again.
 
 use super::Uploader;
+use super::error::UploaderError;
 use super::monitor::record_failure;
 use super::upload::{Batch, QueuedTransaction};
 use crate::node::Node;
-use quire_node_archive::ArchiveError;
 use quire_node_archive::history::point_in_time::now;
 use quire_node_archive::store::Archive;
 use quire_node_core::command::DbId;
@@ -50,14 +50,14 @@ pub(super) struct FinishedUpload {
     last: u64,
     /// The size of the transactions, and of the uploaded files.
     queued: usize,
-    files: Result<u64, ArchiveError>,
+    files: Result<u64, UploaderError>,
 }
 
 /// The upload of a stalled database has ended.
 pub(super) struct Restart {
     /// The other databases are archived up to this entry first.
     pub(super) index: u64,
-    pub(super) result: Result<(), ArchiveError>,
+    pub(super) result: Result<(), UploaderError>,
 }
 
 impl Uploader<'_> {
@@ -78,7 +78,7 @@ impl Uploader<'_> {
         &mut self,
         id: DbId,
         index: u64,
-        request: impl Future<Output = Result<(), ArchiveError>> + Send + 'static,
+        request: impl Future<Output = Result<(), UploaderError>> + Send + 'static,
     ) {
         self.stall(id);
         let time = self.node.machine().commit_clock().time(index);
@@ -172,7 +172,7 @@ impl Uploader<'_> {
     pub(super) fn finish_upload(
         &mut self,
         done: Result<FinishedUpload, JoinError>,
-    ) -> Result<(), ArchiveError> {
+    ) -> Result<(), UploaderError> {
         let done = done?;
         let Some(id) = self.waiting.get(&done.first).map(|waiting| waiting.database) else { return Ok(()) };
         let files = match done.files {
@@ -204,7 +204,7 @@ impl Uploader<'_> {
 
     /// Uploads the queued transactions of the selected databases, and waits for them. Returns false if one of these
     /// databases is stalled.
-    pub(super) async fn flush(&mut self, is_selected: impl Fn(DbId) -> bool) -> Result<bool, ArchiveError> {
+    pub(super) async fn flush(&mut self, is_selected: impl Fn(DbId) -> bool) -> Result<bool, UploaderError> {
         loop {
             let mut pending = self.waiting.values().map(|waiting| waiting.database);
             let Some(id) = pending.find(|id| is_selected(*id) && !self.is_stalled(*id)) else {
@@ -229,7 +229,7 @@ impl Uploader<'_> {
         id: DbId,
         index: u64,
         time: u64,
-    ) -> Result<bool, ArchiveError> {
+    ) -> Result<bool, UploaderError> {
         // The archived catalog may still name this database.
         let name = self.states.get(&id).map_or("", |state| &state.name);
         let catalogs = self.states.iter().filter(|(_, state)| is_in_catalog(name, &state.name));
@@ -243,7 +243,7 @@ impl Uploader<'_> {
         self.waiting.insert(index, PendingUpload { database: id, time, since: Instant::now() });
         let (folder, entries) = (self.archive.of(&state.name), (state.sent + 1, index));
         self.uploads.spawn(async move {
-            let files = folder.upload_tombstone(entries, time).await.map(|()| 0);
+            let files = folder.upload_tombstone(entries, time).await.map(|()| 0).map_err(UploaderError::from);
             FinishedUpload { first: index, last: index, queued: 0, files }
         });
         self.flush(|other| other == id).await

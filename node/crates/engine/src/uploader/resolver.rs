@@ -5,6 +5,7 @@ use super::lineage::is_readable;
 use super::log::{add_recent, local_pages};
 use crate::cluster::{PeerRequest, call_leader, read_index};
 use crate::gate::historical::ViewSource;
+use crate::node::archived::HistoryError;
 use crate::node::{Node, confirmed};
 use futures_util::future::BoxFuture;
 use quire_node_archive::ArchiveError;
@@ -47,14 +48,14 @@ impl ViewSource for ViewResolver {
         database: &'a str,
         point: PointInTime,
         max_wait: Duration,
-    ) -> BoxFuture<'a, Result<Arc<HistoricalView>, ArchiveError>> {
+    ) -> BoxFuture<'a, Result<Arc<HistoricalView>, HistoryError>> {
         Box::pin(self.get(node, database, point, max_wait))
     }
 }
 
 impl ViewResolver {
     /// Opens the archive on a blocking thread, as a directory on a hung disk blocks.
-    async fn archive(&self, node: &Node, max_wait: Duration) -> Result<Archive, ArchiveError> {
+    async fn archive(&self, node: &Node, max_wait: Duration) -> Result<Archive, HistoryError> {
         let missing = || {
             ArchiveError::Missing(
                 "this node has no archive configured; start it with --archive, or use `quire config set archive URL`"
@@ -65,10 +66,13 @@ impl ViewResolver {
         if let Some((_, archive)) = lock(&self.archive).as_ref().filter(|(opened, _)| *opened == url) {
             return Ok(archive.clone());
         }
-        let (timed_out, owned_url) = (format!("{url} is not responding"), url.clone());
+        let owned_url = url.clone();
         let opening = timeout(max_wait, spawn_blocking(move || Archive::open(&owned_url, false)));
-        let archive =
-            opening.await.ok().and_then(Result::ok).ok_or(ArchiveError::NotYetArchived(timed_out))??;
+        let archive = opening
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .ok_or_else(|| HistoryError::NotResponding(url.clone()))??;
         lock(&self.recent).clear();
         *lock(&self.archive) = Some((url, archive.clone()));
         Ok(archive)
@@ -81,7 +85,7 @@ impl ViewResolver {
         database: &str,
         point: PointInTime,
         max_wait: Duration,
-    ) -> Result<Arc<HistoricalView>, ArchiveError> {
+    ) -> Result<Arc<HistoricalView>, HistoryError> {
         let folder = self.archive(node, max_wait).await?.of(database);
         let point = resolve(node, point)?;
         let is_match =
@@ -95,7 +99,7 @@ impl ViewResolver {
         let view = loop {
             match find(node, &folder, point, needed, deadline).await {
                 // The database is older than the archive, and its snapshot is still being uploaded.
-                Err(ArchiveError::Empty(_) | ArchiveError::NotYetArchived(_))
+                Err(HistoryError::Archive(ArchiveError::Empty(_) | ArchiveError::NotYetArchived(_)))
                     if Instant::now() < deadline && node.registry().id_of(database).is_some() =>
                 {
                     sleep(POLL_INTERVAL).await;
@@ -124,7 +128,7 @@ impl ViewResolver {
         database: &str,
         point: PointInTime,
         max_wait: Duration,
-    ) -> Result<Option<bool>, ArchiveError> {
+    ) -> Result<Option<bool>, HistoryError> {
         let folder = self.archive(node, max_wait).await?.of(database);
         let files = folder.list().await?;
         Ok(files.last_file().and(Some(is_before_first(&folder, &files, point).await?)))
@@ -139,7 +143,7 @@ impl ViewResolver {
         (from, to): (PointInTime, PointInTime),
         last: Option<usize>,
         max_wait: Duration,
-    ) -> Result<Changes, ArchiveError> {
+    ) -> Result<Changes, HistoryError> {
         let (folder, deadline) =
             (self.archive(node, max_wait).await?.of(database), Instant::now() + max_wait);
         await_readable(node, &folder.archive, deadline).await?;
@@ -151,7 +155,7 @@ impl ViewResolver {
             if let Some(why) =
                 cluster.lost_entry_reason(index).filter(|_| through / EPOCH_SPAN > index / EPOCH_SPAN)
             {
-                return Err(ArchiveError::Missing(why));
+                return Err(ArchiveError::Missing(why).into());
             }
         }
         let from = match last {
@@ -162,7 +166,7 @@ impl ViewResolver {
             true => None,
             false => Some(self.get(node, database, from, max_wait).await?),
         };
-        Changes::new(&folder, base, through).await
+        Ok(Changes::new(&folder, base, through).await?)
     }
 }
 
@@ -185,7 +189,7 @@ async fn last_entry_at(
     folder: &Folder,
     to: PointInTime,
     deadline: Instant,
-) -> Result<u64, ArchiveError> {
+) -> Result<u64, HistoryError> {
     let to = resolve(node, to)?;
     let needed = last_needed_entry(node, to, deadline).await?;
     await_archived(node, needed, deadline).await?;
@@ -218,11 +222,9 @@ async fn last_needed_entry(
     node: &Arc<Node>,
     point: PointInTime,
     deadline: Instant,
-) -> Result<u64, ArchiveError> {
-    let newest = async || {
-        let index = confirmed::newest(node, read_index, deadline).await;
-        index.map_err(|why| ArchiveError::Node(format!("{why}; an earlier point in time can be read")))
-    };
+) -> Result<u64, HistoryError> {
+    let newest =
+        async || confirmed::newest(node, read_index, deadline).await.map_err(HistoryError::Unconfirmed);
     let index = match point {
         PointInTime::Entry(index) if index > node.dispatched_index() => {
             let newest = newest().await?;
@@ -232,9 +234,8 @@ async fn last_needed_entry(
                 } else {
                     String::new()
                 };
-                return Err(ArchiveError::Missing(format!(
-                    "entry {index} does not exist yet: the newest one is {newest}{time}"
-                )));
+                let why = format!("entry {index} does not exist yet: the newest one is {newest}{time}");
+                return Err(ArchiveError::Missing(why).into());
             }
             index
         }
@@ -256,7 +257,7 @@ async fn find(
     point: PointInTime,
     needed: u64,
     deadline: Instant,
-) -> Result<HistoricalView, ArchiveError> {
+) -> Result<HistoricalView, HistoryError> {
     // Only the archive has the times of entries.
     let is_by_time = matches!(point, PointInTime::Time(_));
     if !is_by_time && !node.archive().has(needed) {
@@ -269,11 +270,11 @@ async fn find(
             }
             // The archive may be starting again after a gap.
             Err(ArchiveError::Gap(_) | ArchiveError::NotYetArchived(_)) => {}
-            Err(why) => return Err(why),
+            Err(why) => return Err(why.into()),
         }
     }
     await_archived(node, needed, deadline).await?;
-    HistoricalView::find(folder, point).await
+    Ok(HistoricalView::find(folder, point).await?)
 }
 
 /// Asks the leader to upload everything up to an entry at once, and waits for that.

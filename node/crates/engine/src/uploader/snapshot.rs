@@ -3,6 +3,7 @@
 //! A database that is unreadable, because it is corrupt or a stalled app blocks it, doesn't delay the others. Its
 //! snapshot is retried later. Until then its log entries are skipped, as the snapshot will contain them.
 
+use super::error::UploaderError;
 use super::upload::upload_snapshot;
 use super::{DatabaseState, Uploader};
 use crate::db::database::Database;
@@ -52,14 +53,24 @@ pub(super) struct DeferredSnapshot {
 pub(super) struct SnapshotUpload {
     id: DbId,
     index: u64,
-    done: Result<u64, ArchiveError>,
+    done: Result<u64, UploaderError>,
+}
+
+/// Whether the failure of a snapshot says nothing about the store, so that the other databases' uploads can go on.
+fn is_limited_to_upload(error: &UploaderError) -> bool {
+    use ArchiveError::{Encrypt, Flush, PartsLost, Task};
+    match error {
+        UploaderError::Snapshot { .. } | UploaderError::Thread(_) => true,
+        UploaderError::Archive(error) => matches!(error, Encrypt(_) | Flush(_) | PartsLost(_) | Task(_)),
+        _ => false,
+    }
 }
 
 impl Uploader<'_> {
     /// Snapshots all databases, and continues from there.
-    pub(super) async fn snapshot_all(&mut self) -> Result<(), ArchiveError> {
+    pub(super) async fn snapshot_all(&mut self) -> Result<(), UploaderError> {
         if !self.flush(|_| true).await? {
-            return Err(ArchiveError::Node("the log was purged while uploads were failing".into()));
+            return Err(UploaderError::Purged);
         }
         self.next = self.node.dispatched_index() + 1;
         self.states.clear();
@@ -70,7 +81,7 @@ impl Uploader<'_> {
     }
 
     /// Snapshots a database whose archived files have a gap.
-    pub(super) async fn snapshot_after_gap(&mut self, id: DbId) -> Result<(), ArchiveError> {
+    pub(super) async fn snapshot_after_gap(&mut self, id: DbId) -> Result<(), UploaderError> {
         if !self.flush(|other| other == id).await? {
             return Ok(());
         }
@@ -81,7 +92,7 @@ impl Uploader<'_> {
     }
 
     /// Snapshots the databases that a verification has found damaged. Each counts as damaged until that has succeeded.
-    pub(super) async fn repair_damaged(&mut self) -> Result<(), ArchiveError> {
+    pub(super) async fn repair_damaged(&mut self) -> Result<(), UploaderError> {
         let node = self.node;
         for name in node.archive().status().unwrap_or_default().damaged.into_keys() {
             let id = node.registry().id_of(&name);
@@ -179,7 +190,7 @@ impl Uploader<'_> {
     }
 
     /// Handles finished snapshot uploads, and retries a deferred snapshot that is due.
-    pub(super) async fn poll_snapshot_uploads(&mut self) -> Result<(), ArchiveError> {
+    pub(super) async fn poll_snapshot_uploads(&mut self) -> Result<(), UploaderError> {
         while let Some(done) = self.snapshots.try_join_next() {
             let SnapshotUpload { id, index, done } = done?;
             let Some(state) = self.states.get_mut(&id) else { continue };
@@ -194,22 +205,22 @@ impl Uploader<'_> {
                         .update(|status| status.damaged.retain(|name, begun| !is_repaired(name, *begun)));
                     state.unreadable.take_if(|it| it.file.level == SNAPSHOT && it.file.max < index);
                 }
+                Err(why) if !is_limited_to_upload(&why) => return Err(why),
                 // A database that has an earlier snapshot continues without this one.
-                Err(ArchiveError::Node(why)) if state.has_base => {
+                Err(why) if state.has_base => {
                     if self.node.registry().contains(id) {
                         warn!(database = state.name, "failed to upload a new snapshot; will retry: {why}");
                     }
                     (state.is_uploading_snapshot, state.snapshot_not_before) =
                         (false, Instant::now() + OPTIONAL_SNAPSHOT_RETRY_DELAY);
                 }
-                Err(ArchiveError::Node(why)) => {
+                Err(why) => {
                     let name = state.name.clone();
                     if self.flush(|other| other == id).await? {
                         self.states.remove(&id);
-                        self.defer(id, &name, why);
+                        self.defer(id, &name, why.to_string());
                     }
                 }
-                Err(why) => return Err(why),
             }
         }
         let now = Instant::now();

@@ -1,6 +1,7 @@
 //! The task that every node with an archive runs. It uploads while the node leads, and otherwise reads the
 //! manifest, so that `monitor.rs` can compare it with the log.
 
+use super::error::UploaderError;
 use super::monitor::{oldest_missing_time, record_failure, record_key, record_manifest};
 use super::{
     MANIFEST_INTERVAL, former, interval, is_uploader, lineage, monitor, open_archive, run_uploader,
@@ -69,7 +70,7 @@ async fn maintain(node: Arc<Node>, url: String) {
         let (began, phase) = (Instant::now(), node.archive().shutdown_phase());
         let done = async {
             let archive = open(&node, &url).await;
-            if let Err(ArchiveError::DirectoryMissing(_)) = &archive {
+            if let Err(UploaderError::Archive(ArchiveError::DirectoryMissing(_))) = &archive {
                 record_manifest(&node, None)?;
             }
             let archive = archive?.for_node(&node.config().data_dir);
@@ -90,10 +91,10 @@ async fn maintain(node: Arc<Node>, url: String) {
         };
         let done = done.await;
         let uploads = is_uploader(&node);
-        let is_foreign = matches!(done, Err(ArchiveError::Diverged(_)));
+        let is_foreign = done.as_ref().is_err_and(UploaderError::is_diverged);
         node.archive()
             .update(|status| (status.uploads, status.foreign) = (uploads, status.foreign || is_foreign));
-        let has_manifest_changed = matches!(done, Err(ArchiveError::ManifestChanged));
+        let needs_reload = done.as_ref().is_err_and(UploaderError::needs_reload);
         let why = match done {
             Ok(false) => continue,
             Ok(true) => return node.archive().set_shutdown_phase(ShutdownPhase::Done(Ok(()))),
@@ -101,12 +102,12 @@ async fn maintain(node: Arc<Node>, url: String) {
         };
         warn!("the archive: {why}");
         record_failure(&node, &why);
-        if phase == ShutdownPhase::FinalUpload && !has_manifest_changed {
+        if phase == ShutdownPhase::FinalUpload && !needs_reload {
             return node
                 .archive()
                 .set_shutdown_phase(ShutdownPhase::Done(Err(FinalUploadError::Failed(why))));
         }
-        if began.elapsed() > MAX_BACKOFF || has_manifest_changed {
+        if began.elapsed() > MAX_BACKOFF || needs_reload {
             backoff = MIN_BACKOFF;
         }
         // A stopping node has no time for a backoff.
@@ -116,7 +117,7 @@ async fn maintain(node: Arc<Node>, url: String) {
 }
 
 /// Opens the archive, and reports if that hangs. Only one attempt runs at a time, so that no more threads block.
-async fn open(node: &Node, url: &str) -> Result<Archive, ArchiveError> {
+async fn open(node: &Node, url: &str) -> Result<Archive, UploaderError> {
     // A missing directory isn't created again at once, as its disk may return.
     let mut opening = std::pin::pin!(open_archive(node, url, node.archive().may_begin()));
     match timeout(OPEN_TIMEOUT, &mut opening).await {
@@ -165,7 +166,7 @@ async fn clean_up(node: &Node, archive: &Archive) {
 }
 
 /// Polls the archive and the leader for progress, for as long as another node leads.
-async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveError> {
+async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, UploaderError> {
     let mut raft = node.raft().watch();
     let (mut awaited, interval) = (node.archive().watch_awaited(), interval(node, archive));
     let mut reached_at = Instant::now();

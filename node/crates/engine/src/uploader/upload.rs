@@ -1,17 +1,16 @@
 //! Encodes and uploads transactions, as an LTX file and a journal, and full snapshots.
 
+use super::error::{EncodeError, SnapshotReadError, UploaderError};
 use super::log::read_part;
-use super::{on_thread, thread_failed};
 use crate::db::database::Database;
 use crate::db::database::view::View;
 use crate::node::Node;
 use crate::runtime::blocking;
 use bytes::Bytes;
-use quire_node_archive::ArchiveError;
+use futures_util::TryFutureExt as _;
 use quire_node_archive::format::chain::{File, JOURNAL, SNAPSHOT};
 use quire_node_archive::format::{journal, ltx};
 use quire_node_archive::store::Archive;
-use quire_vfs::format::FormatError;
 use quire_vfs::format::PageNo;
 use quire_vfs::format::transaction::Transaction;
 use quire_vfs::gate::proto::PART_BYTES;
@@ -24,17 +23,6 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// A transaction with larger parts is streamed to files of its own. It then fills them as well as a batch would, so
 /// the store's latency limits neither. The simulation's transactions have only a few pages, and must take both paths.
 const MAX_BATCHED_BYTES: usize = if cfg!(test) { 512 } else { 16 << 20 };
-
-/// Transactions could not be encoded.
-#[derive(Debug, thiserror::Error)]
-enum EncodeError {
-    #[error(transparent)]
-    Compress(#[from] std::io::Error),
-    #[error(transparent)]
-    Transaction(#[from] FormatError),
-    #[error("the batch is empty")]
-    Empty,
-}
 
 /// A committed transaction. The parts of a large one stay in the log until its upload.
 #[derive(Debug)]
@@ -95,14 +83,14 @@ impl Batch {
     }
 
     /// Uploads the journal and the LTX file, and returns their total size.
-    pub(super) async fn upload(self, archive: &Archive, node: &Node) -> Result<u64, ArchiveError> {
+    pub(super) async fn upload(self, archive: &Archive, node: &Node) -> Result<u64, UploaderError> {
         let Batch { name, min, transactions } = self;
         if let [transaction] = &transactions[..]
             && transaction.is_streamed()
         {
             let (parts, last) = (transaction.parts.clone(), transaction.last.clone());
             let large = LargeUpload { name, min, record: transaction.record, parts, last };
-            return large.upload(archive, node, |index| read_part(node, index)).await;
+            return large.upload(archive, node, |index| read_part(node, index).err_into()).await;
         }
         let mut loaded = Vec::new();
         for QueuedTransaction { record, parts, last, .. } in transactions {
@@ -113,8 +101,9 @@ impl Batch {
             pieces.push(last);
             loaded.push((record, pieces));
         }
-        let encoded = on_thread(node, move || encode(min, &loaded)).await?;
-        let (header, pages, journal) = encoded.map_err(|why| ArchiveError::Node(format!("{name}: {why}")))?;
+        let encoded = node.context().on_thread(move || encode(min, &loaded)).await?;
+        let (header, pages, journal) =
+            encoded.map_err(|error| UploaderError::Batch { database: name.clone(), error })?;
         let bytes = (pages.len() + journal.len()) as u64;
         // Write the journal first, so that it never lacks what the LTX file has.
         let file = File::new(JOURNAL, min, header.max);
@@ -179,19 +168,21 @@ impl Encoders {
 
 impl LargeUpload {
     /// Uploads the journal and the LTX file, and returns their total size.
-    pub(super) async fn upload<F: Future<Output = Result<Bytes, ArchiveError>>>(
+    pub(super) async fn upload<F: Future<Output = Result<Bytes, UploaderError>>>(
         self,
         archive: &Archive,
         node: &Node,
         read_part: impl Fn(u64) -> F,
-    ) -> Result<u64, ArchiveError> {
+    ) -> Result<u64, UploaderError> {
         let LargeUpload { name, min, record, parts, last } = self;
-        let failed = |why: &dyn std::fmt::Display| {
-            ArchiveError::Node(format!("{name}, entry {}: {why}", record.index))
+        let failed = |error: EncodeError| UploaderError::LargeTransaction {
+            database: name.clone(),
+            index: record.index,
+            error,
         };
-        let header = header(&record, min, &Transaction::decode(&last).map_err(|error| failed(&error))?);
-        let mut journal = journal::JournalEncoder::new().map_err(|error| failed(&error))?;
-        journal.record(&record).map_err(|error| failed(&error))?;
+        let header = header(&record, min, &Transaction::decode(&last).map_err(|error| failed(error.into()))?);
+        let mut journal = journal::JournalEncoder::new().map_err(|error| failed(error.into()))?;
+        journal.record(&record).map_err(|error| failed(error.into()))?;
         let mut encoders = Encoders { journal, pages: ltx::LtxEncoder::new(header) };
         let size = (parts.len() as u64 + 1) * u64::from(PART_BYTES);
         let file = File { size, ..File::new(JOURNAL, min, header.max) };
@@ -204,20 +195,20 @@ impl LargeUpload {
                 Some(index) => read_part(index).await?,
                 None => last.clone(),
             };
-            let encoded = on_thread(node, move || {
+            let encoded = node.context().on_thread(move || {
                 let encoded = encoders.encode_part(&body);
                 (encoders, encoded)
             });
-            let encoded = encoded.await.map_err(|error| failed(&error))?;
+            let encoded = encoded.await.map_err(|error| failed(error.into()))?;
             encoders = encoded.0;
-            let (journal, pages) = encoded.1.map_err(|why| failed(&why))?;
+            let (journal, pages) = encoded.1.map_err(failed)?;
             bytes += (journal.len() + pages.len()) as u64;
             to_journal.put(journal).await?;
             to_pages.put(pages).await?;
             node.archive().record_progress();
         }
         let (journal, pages) =
-            (encoders.journal.finish().map_err(|error| failed(&error))?, encoders.pages.finish());
+            (encoders.journal.finish().map_err(|error| failed(error.into()))?, encoders.pages.finish());
         bytes += (journal.len() + pages.len()) as u64;
         to_journal.finish(journal).await?;
         to_pages.finish(pages).await?;
@@ -232,7 +223,7 @@ pub(super) async fn upload_snapshot(
     database: &Arc<Database>,
     view: View,
     time: u64,
-) -> Result<u64, ArchiveError> {
+) -> Result<u64, UploaderError> {
     let header = ltx::Header {
         page_size: view.page_size(),
         pages: view.pages,
@@ -247,15 +238,16 @@ pub(super) async fn upload_snapshot(
         let mut encoder = ltx::LtxEncoder::new(header);
         let (mut image, mut chunk) = (vec![0; header.page_size.bytes()], Vec::new());
         for page in (1..=view.pages).map(PageNo) {
-            let failed = |why: String| ArchiveError::Node(format!("{}: {why}", owned.name));
-            if !view.read_verified(page, &mut image).map_err(|error| failed(error.to_string()))? {
+            let failed = |error| UploaderError::Snapshot { database: owned.name.clone(), error };
+            let is_intact = view.read_verified(page, &mut image);
+            if !is_intact.map_err(|error| failed(SnapshotReadError::Replica(error.into())))? {
                 owned.report_corrupt_page(page, view.position.index);
-                return Err(failed(format!("page {page} is corrupt on this node, and is being repaired")));
+                return Err(failed(SnapshotReadError::CorruptPage(page)));
             }
             encoder.page(page, &image);
             chunk.append(&mut encoder.take());
             if chunk.len() >= CHUNK_BYTES && !blocking::send(&sender, std::mem::take(&mut chunk)) {
-                return Err(failed("the upload was cancelled".into()));
+                return Err(failed(SnapshotReadError::Cancelled));
             }
         }
         chunk.append(&mut encoder.finish());
@@ -268,7 +260,7 @@ pub(super) async fn upload_snapshot(
         bytes += chunk.len() as u64;
         upload.put(chunk).await?;
     }
-    let last = reading.await.map_err(thread_failed)??;
+    let last = reading.await??;
     bytes += last.len() as u64;
     upload.finish(last).await?;
     Ok(bytes)

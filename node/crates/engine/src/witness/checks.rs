@@ -1,11 +1,12 @@
 //! What a node verifies before it relies on the witness: that the store can arbitrate, and that the archive has this
 //! node's history.
 
+use super::error::PairError;
 use crate::cluster::nonce;
 use crate::node::Node;
 use crate::uploader::lineage::has_other_term;
 use quire_node_archive::ArchiveError;
-use quire_node_archive::store::witness::{WitnessError, WitnessStore, with_attempts};
+use quire_node_archive::store::witness::{WitnessStore, with_attempts};
 use quire_node_archive::store::{ArchiveManifest, LeaseWatch};
 use quire_raft::NodeId;
 use std::time::Duration;
@@ -33,7 +34,7 @@ impl<'a> StoreChecks<'a> {
     }
 
     /// Runs the tests that need no peer, if they are due.
-    pub(super) async fn test_race(&mut self) -> Result<(), WitnessError> {
+    pub(super) async fn test_race(&mut self) -> Result<(), PairError> {
         if self.raced_at.is_some_and(|at| at.elapsed() < TEST_INTERVAL) {
             return Ok(());
         }
@@ -56,7 +57,7 @@ impl<'a> StoreChecks<'a> {
         &mut self,
         peer: NodeId,
         is_urgent: bool,
-    ) -> Result<Option<String>, WitnessError> {
+    ) -> Result<Option<String>, PairError> {
         if is_urgent && self.raced_at.is_some() {
             return Ok(None);
         }
@@ -66,18 +67,16 @@ impl<'a> StoreChecks<'a> {
         }
         match self.test_further(peer).await {
             Ok(()) => Ok(None),
-            Err(error @ WitnessError::Unfit(_)) => Err(error),
+            Err(error) if error.is_unfit() => Err(error),
             Err(error) => Ok(Some(error.to_string())),
         }
     }
 
     /// Repeats the race if that is due, and tests the store against the peer's probe.
-    async fn test_further(&mut self, peer: NodeId) -> Result<(), WitnessError> {
+    async fn test_further(&mut self, peer: NodeId) -> Result<(), PairError> {
         self.test_race().await?;
         if self.tested_peer != Some(peer) && !self.store.test_peer(peer).await? {
-            let peer = self.node.label(peer);
-            let why = format!("node {peer} hasn't written to the store yet; both need the same endpoint");
-            return Err(ArchiveError::Node(why).into());
+            return Err(PairError::NoProbe(self.node.label(peer)));
         }
         self.tested_peer = Some(peer);
         Ok(())

@@ -1,11 +1,11 @@
 //! A new node finds the cluster's archive before it becomes one of a pair ([`crate::cluster::pair`]). If its endpoint led to
 //! another bucket, it would register the pair there as the leader, and its peer could never take over.
 
+use super::error::PairError;
 use super::{Location, RETRY_INTERVAL};
 use crate::cluster::voters;
 use crate::node::Node;
-use quire_node_archive::ArchiveError;
-use quire_node_archive::store::witness::{WitnessError, with_attempts};
+use quire_node_archive::store::witness::with_attempts;
 use quire_node_core::faults::FaultCause;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::sleep;
@@ -23,8 +23,9 @@ pub(super) async fn find_archive(node: &Node, location: &Location) {
         let mut fault = None;
         if wants_vote && !voters::intended(node).ids.contains(&node.id()) {
             match read_manifest(node, location).await {
+                Ok(()) => node.has_found_archive.store(true, Relaxed),
                 // No pair is ever registered in a directory.
-                Ok(()) | Err(WitnessError::Unfit(_)) => node.has_found_archive.store(true, Relaxed),
+                Err(error) if error.is_unfit() => node.has_found_archive.store(true, Relaxed),
                 Err(error) => fault = Some(format!("it gets no vote until it has read the archive: {error}")),
             }
         }
@@ -33,14 +34,11 @@ pub(super) async fn find_archive(node: &Node, location: &Location) {
     }
 }
 
-async fn read_manifest(node: &Node, location: &Location) -> Result<(), WitnessError> {
+async fn read_manifest(node: &Node, location: &Location) -> Result<(), PairError> {
     let store = location.open(node).await?;
     let manifest = with_attempts(|| store.archive().manifest_without_key()).await?;
     if manifest.is_some_and(|it| it.epochs.last() == node.settings().cluster().borrow().epochs.last()) {
         return Ok(());
     }
-    Err(ArchiveError::Node(
-        "its bucket lacks this cluster's manifest; both nodes need the same endpoint".into(),
-    )
-    .into())
+    Err(PairError::NoManifest)
 }

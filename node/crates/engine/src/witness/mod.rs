@@ -10,18 +10,22 @@
 //! | `checks` | tests the store, and compares the archive with this node's log |
 //! | `joining` | has a new node find the archive before it gets a vote |
 //! | `replaced` | stops a node that runs alone, once its cluster continues without it |
+//! | `error` | why a check or a step has failed |
 
 mod checks;
+mod error;
 mod joining;
 mod observe;
 mod replaced;
 mod steps;
 
+pub use error::StoreTestError;
+
 use crate::cluster::{nonce, pair};
 use crate::node::Node;
 use crate::uploader::open_archive;
-use quire_node_archive::ArchiveError;
-use quire_node_archive::store::witness::{WitnessError, WitnessStore};
+use error::PairError;
+use quire_node_archive::store::witness::WitnessStore;
 use quire_node_core::witness::WitnessStatus;
 use quire_node_util::lock::lock;
 use quire_raft::Incarnation;
@@ -47,20 +51,18 @@ impl Location {
         Location { url: cluster.archive_url().map(str::to_owned), incarnation: cluster.incarnation() }
     }
 
-    async fn open(&self, node: &Node) -> Result<WitnessStore, WitnessError> {
-        let missing = |why: &str| ArchiveError::Node(why.into());
-        let url = self.url.as_deref();
-        let url =
-            url.ok_or_else(|| missing("the witness needs an archive: `quire config set archive URL`"))?;
+    async fn open(&self, node: &Node) -> Result<WitnessStore, PairError> {
+        let url = self.url.as_deref().ok_or(PairError::NoArchive)?;
         WitnessStore::check_url(url)?;
-        let incarnation = self.incarnation.ok_or_else(|| missing("the cluster is still being started"))?;
+        let incarnation = self.incarnation.ok_or(PairError::Starting)?;
         Ok(WitnessStore::new(open_archive(node, url, false).await?, url, incarnation, node.id()))
     }
 }
 
 /// Fails unless the cluster's archive passes the test of a witness.
-pub async fn test_store(node: &Node) -> Result<(), WitnessError> {
-    Location::of(node).open(node).await?.test_race(nonce()).await
+pub async fn test_store(node: &Node) -> Result<(), StoreTestError> {
+    let store = Location::of(node).open(node).await.map_err(StoreTestError)?;
+    store.test_race(nonce()).await.map_err(|error| StoreTestError(error.into()))
 }
 
 /// Follows the settings, for as long as the node runs.

@@ -1,6 +1,7 @@
 //! Watches Raft and the peer, and publishes this node's [`WitnessStatus`]. It does no I/O, so it continues while the store
 //! or a disk hangs.
 
+use super::error::PairError;
 use crate::cluster::{pair, voters};
 use crate::node::Node;
 use crate::runtime::clock;
@@ -38,11 +39,12 @@ impl PairState {
         *lock(&self.last_check) = Some(Check { membership, at: Instant::now(), result });
     }
 
-    pub(super) fn record_error(&self, error: &WitnessError) {
-        let why = error.problem();
+    pub(super) fn record_error(&self, error: &PairError) {
         let status = match error {
-            WitnessError::Unfit(_) | WitnessError::Unsupported => WitnessStatus::Refused { why },
-            WitnessError::Archive(_) => WitnessStatus::NotReady { why },
+            PairError::Store(refusal @ (WitnessError::Unfit(_) | WitnessError::Unsupported)) => {
+                WitnessStatus::Refused { why: refusal.problem() }
+            }
+            _ => WitnessStatus::NotReady { why: error.to_string() },
         };
         self.record(None, status);
     }

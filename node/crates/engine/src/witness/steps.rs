@@ -4,14 +4,15 @@
 //! the check that this node could take over.
 
 use super::checks::StoreChecks;
+use super::error::PairError;
 use super::observe::PairState;
 use crate::cluster::{pair, voters};
 use crate::node::Node;
-use quire_node_archive::ArchiveError;
-use quire_node_archive::store::witness::{WitnessError, WitnessStore};
+use futures_util::TryFutureExt as _;
+use quire_node_archive::store::witness::WitnessStore;
 use quire_node_core::witness::{StepResult, WitnessReading, WitnessStatus, WitnessStep};
 use quire_node_util::lock::lock;
-use quire_raft::{LogPosition, RaftError};
+use quire_raft::LogPosition;
 use quire_vfs::fault;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -39,7 +40,7 @@ pub(super) async fn run(node: &Node, store: &WitnessStore, state: &PairState) {
     let (mut view, mut backoff) = (state.view.subscribe(), MIN_BACKOFF);
     loop {
         view.mark_unchanged();
-        if let Err(error @ WitnessError::Unfit(_)) = driver.run_steps().await {
+        if let Err(error) = driver.run_steps().await {
             error!("{error}");
             return state.record_error(&error);
         }
@@ -53,20 +54,21 @@ pub(super) async fn run(node: &Node, store: &WitnessStore, state: &PairState) {
 }
 
 impl Driver<'_> {
-    async fn run_steps(&mut self) -> Result<(), WitnessError> {
+    /// Fails only if the store is unfit.
+    async fn run_steps(&mut self) -> Result<(), PairError> {
         let mut next = WitnessStep::first(self.state.current_view(self.node));
         if next.is_none() && voters::intended(self.node).count <= 2 {
             // The operator should hear of an unfit store before a second machine joins.
             match self.checks.test_race().await {
                 Ok(()) => self.state.clear(),
-                Err(error @ WitnessError::Unfit(_)) => return Err(error),
+                Err(error) if error.is_unfit() => return Err(error),
                 Err(error) => self.state.record_error(&error),
             }
         }
         while let Some(step) = next {
             let result = match self.perform(step).await {
                 Ok(result) => result,
-                Err(error @ WitnessError::Unfit(_)) => return Err(error),
+                Err(error) if error.is_unfit() => return Err(error),
                 Err(error) => {
                     debug!(?step, "a step of the witness has failed: {error}");
                     self.state.record_error(&error);
@@ -81,13 +83,13 @@ impl Driver<'_> {
         Ok(())
     }
 
-    async fn perform(&mut self, step: WitnessStep) -> Result<StepResult, WitnessError> {
+    async fn perform(&mut self, step: WitnessStep) -> Result<StepResult, PairError> {
         let Driver { node, store, .. } = *self;
         let raft = node.raft();
         match step {
             WitnessStep::Read(at) => return self.read(at).await.map(StepResult::Read),
             WitnessStep::Propose(last) => {
-                return Ok(StepResult::Committed(pair::repeat_membership(node, last).await.map_err(failed)?));
+                return Ok(StepResult::Committed(pair::repeat_membership(node, last).await?));
             }
             WitnessStep::Open(at) => {
                 store.open(at).await?;
@@ -104,19 +106,17 @@ impl Driver<'_> {
             WitnessStep::Fence(_) => {
                 fault::point("witness.won");
                 node.leadership().expect_leader_change();
-                return Ok(StepResult::Fenced(raft.fence().await.map_err(failed)?));
+                return Ok(StepResult::Fenced(raft.fence().await?));
             }
             WitnessStep::ReadEnd(..) => {
                 fault::point("witness.fenced");
-                return Ok(StepResult::End(raft.log_end().await.map_err(failed)?));
+                return Ok(StepResult::End(raft.log_end().await?));
             }
-            WitnessStep::Append { term, end } => {
-                raft.append_sole_voter(term, end.last).await.map_err(failed)?
-            }
+            WitnessStep::Append { term, end } => raft.append_sole_voter(term, end.last).await?,
             WitnessStep::Elect(at) => {
                 fault::point("witness.appended");
                 warn!(membership = %at, "this node continues alone: commits have one copy and the archive");
-                raft.elect().await.map_err(failed)?;
+                raft.elect().await?;
             }
             WitnessStep::DeleteOpen(at) => store.delete_open(at).await?,
         }
@@ -124,20 +124,18 @@ impl Driver<'_> {
     }
 
     /// Reads the store, and records whether this node could take over.
-    async fn read(&mut self, at: LogPosition) -> Result<WitnessReading, WitnessError> {
+    async fn read(&mut self, at: LogPosition) -> Result<WitnessReading, PairError> {
         let Driver { node, store, state, .. } = *self;
         let Some(peer) = pair::peer_of(&node.raft_status()) else {
-            return Err(ArchiveError::Node("the voters have changed".into()).into());
+            return Err(PairError::VotersChanged);
         };
         let has_lost_peer = state.view.borrow().has_lost_peer;
         let unfinished_test = self.checks.test_store(peer, has_lost_peer).await?;
         // A stalled disk is reported only after some seconds, and must not win meanwhile.
         // A stopping node doesn't contend, and its log would report a late sync as a failure.
-        let sync =
-            async { if node.is_stopping() { Ok(()) } else { node.raft().sync_log().await.map_err(failed) } };
+        let sync = async { if node.is_stopping() { Ok(()) } else { node.raft().sync_log().await } };
         let mismatch = self.checks.archive_mismatch();
-        let (is_open, winner, mismatch, ()) =
-            tokio::try_join!(biased; store.is_open(at), store.winner(at), mismatch, sync)?;
+        let (is_open, winner, mismatch, ()) = tokio::try_join!(biased; store.is_open(at).err_into::<PairError>(), store.winner(at).err_into(), mismatch.err_into(), sync.err_into())?;
         let reading = WitnessReading { is_open, winner, has_own_archive: mismatch.is_none() };
         let not_ready = |why: &str| WitnessStatus::NotReady { why: why.into() };
         let status = match unfinished_test.filter(|_| !has_lost_peer).or(mismatch) {
@@ -155,8 +153,4 @@ impl Driver<'_> {
         state.record(Some(at), status);
         Ok(reading)
     }
-}
-
-fn failed(error: RaftError) -> ArchiveError {
-    ArchiveError::Node(error.to_string())
 }

@@ -19,11 +19,11 @@ use crate::feed::store::Feeds;
 use crate::health::monitor::Evaluations;
 use crate::sql::service::Service;
 use axum::extract::State;
-use quire_node_archive::ArchiveError;
 use quire_node_archive::history::changes::ChangeFilter;
 use quire_node_archive::history::point_in_time::PointInTime;
 use quire_node_archive::history::view::HistoricalView;
 use quire_node_engine::node::Node;
+use quire_node_engine::node::archived::HistoryError;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,7 +81,7 @@ impl Api {
         &self,
         database: &str,
         point: PointInTime,
-    ) -> Result<Arc<HistoricalView>, ArchiveError> {
+    ) -> Result<Arc<HistoricalView>, HistoryError> {
         self.sql.views.get(&self.node, database, point, ARCHIVE_TIMEOUT).await
     }
 

@@ -5,12 +5,12 @@ use super::common::{ARCHIVE_TIMEOUT, Api};
 use super::refused::Refused;
 use crate::feed::member::PeerFeed;
 use crate::feed::records::{Events, RecordSink};
-use quire_node_archive::ArchiveError;
 use quire_node_archive::history::changes::{ChangeFilter, Changes, ChangesError, Event};
 use quire_node_archive::history::diff::CancelCheck;
 use quire_node_archive::history::point_in_time::PointInTime;
 use quire_node_core::command::DbId;
 use quire_node_engine::db::memory::budget::Exhausted;
+use quire_node_engine::node::archived::HistoryError;
 use std::io;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
@@ -25,7 +25,7 @@ pub(super) enum OlderChangesError {
     #[error(transparent)]
     Busy(#[from] Refused),
     #[error(transparent)]
-    Archive(#[from] ArchiveError),
+    Archive(#[from] HistoryError),
     /// A member has the changes.
     #[error(transparent)]
     Memory(#[from] Exhausted),

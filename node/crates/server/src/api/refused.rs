@@ -10,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use quire_node_archive::ArchiveError;
 use quire_node_engine::cluster::LeaderError;
 use quire_node_engine::cluster::catalog::OpenError;
+use quire_node_engine::node::archived::HistoryError;
 use tokio::task::JoinError;
 
 /// Status and reason of a refusal. A plain string converts to status 400.
@@ -106,6 +107,12 @@ impl From<OpenError> for Refused {
 
 impl From<ArchiveError> for Refused {
     fn from(error: ArchiveError) -> Refused {
+        HistoryError::Archive(error).into()
+    }
+}
+
+impl From<HistoryError> for Refused {
+    fn from(error: HistoryError) -> Refused {
         let code = if error.is_absent() { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE };
         Refused(code, error.to_string())
     }

@@ -1,7 +1,7 @@
 //! The errors of writing and opening a feed.
 
-use quire_node_archive::ArchiveError;
 use quire_node_engine::db::registry::OpenFailed;
+use quire_node_engine::node::archived::LogEntryError;
 use quire_node_rowdiff::RowsError;
 use quire_vfs::format::FormatError;
 use std::io;
@@ -23,7 +23,7 @@ pub(super) enum FeedError {
     Format(#[from] FormatError),
     /// An earlier part of the transaction can't be read from the Raft log.
     #[error(transparent)]
-    Part(#[from] ArchiveError),
+    Part(#[from] LogEntryError),
     #[error(transparent)]
     Rows(#[from] RowsError),
     #[error("can't write the feed's files: {0}")]

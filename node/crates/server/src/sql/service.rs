@@ -26,12 +26,12 @@ use super::threads::HttpThreads;
 use super::words::needs_own_connection;
 use super::writer::{Job, StartClaim, WriteError, Writer, WriterSettings};
 use bytes::Bytes;
-use quire_node_archive::ArchiveError;
 use quire_node_archive::history::point_in_time::PointInTime;
 use quire_node_core::command::DbId;
 use quire_node_engine::db::database::Database;
 use quire_node_engine::db::memory::budget::{self, Exhausted, Reservation};
 use quire_node_engine::node::Node;
+use quire_node_engine::node::archived::HistoryError;
 use quire_node_engine::node::leader;
 use quire_node_engine::runtime::consensus::replaced;
 use quire_node_engine::uploader::resolver::ViewResolver;
@@ -725,7 +725,7 @@ impl Service {
                 Some(point) => Some(get(point).await?),
                 None => None,
             };
-            Ok::<_, ArchiveError>((get(point).await?, other))
+            Ok::<_, HistoryError>((get(point).await?, other))
         };
         let (view, other) = match found.await {
             Ok(found) => found,

@@ -2,8 +2,11 @@
 //!
 //! The leader uploads, and the other nodes poll its state every few seconds, so that all nodes report the same status.
 
+mod error;
 mod status;
 
+pub(crate) use error::LogEntryFault;
+pub use error::{HistoryError, LogEntryError};
 pub use status::{ArchiveStatus, LeaderReport, ROTATE_KEY, describe_kept_key};
 
 use super::faults::NodeFault;
