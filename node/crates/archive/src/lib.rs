@@ -69,6 +69,9 @@ pub enum ArchiveError {
         /// What is wrong with it.
         reason: String,
     },
+    /// The file with this path was uploaded again while it was being read.
+    #[error("Object at location {0} not found: it was replaced while it was being read")]
+    Replaced(String),
     /// The key is missing or wrong. Unlike `Corrupt`, this never leads to the removal of a file.
     #[error(transparent)]
     Key(#[from] key::KeyError),
@@ -206,6 +209,11 @@ impl ArchiveError {
     pub fn is_lost(&self) -> bool {
         matches!(self, ArchiveError::Corrupt { .. })
             || matches!(self, ArchiveError::Store(error) if has_code(error, COLD_CODES))
+    }
+
+    /// Whether a listed file was removed or replaced since, so that another listing may get past this error.
+    pub fn is_listing_stale(&self) -> bool {
+        matches!(self, ArchiveError::Store(object_store::Error::NotFound { .. }) | ArchiveError::Replaced(_))
     }
 
     /// Whether the requested state is permanently missing.

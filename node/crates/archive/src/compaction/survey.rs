@@ -121,8 +121,9 @@ pub async fn survey(
     // A lifecycle rule moves a snapshot to cold storage long before the files that follow it.
     for (name, snapshot) in due_for_check(snapshots.iter(), round) {
         match archive.unless_failing(header(&archive.of(name), snapshot)).await {
+            Ok(_) => {}
             // The next survey finds out whether a newer one has replaced it.
-            Ok(_) | Err(ArchiveError::Store(object_store::Error::NotFound { .. })) => {}
+            Err(why) if why.is_listing_stale() => {}
             Err(why) if why.is_lost() => {
                 warn!(database = name, "can't read the archived snapshot: {why}");
                 found.databases.entry(name.clone()).or_default().has_lost_snapshot = true;
@@ -137,7 +138,7 @@ pub async fn survey(
             Err(why) => {
                 debug!(database = name, "can't read the oldest archived file: {why}");
                 // Compaction may have removed the file, and old files may be meant to be cold.
-                let is_gone = matches!(why, ArchiveError::Store(object_store::Error::NotFound { .. }));
+                let is_gone = why.is_listing_stale();
                 let is_refused = !is_gone && !why.is_lost() && !why.is_absent();
                 found.history_error = is_refused.then(|| format!("{name}: {why}"));
                 let is_corrupt = matches!(why, ArchiveError::Corrupt { .. });

@@ -135,8 +135,8 @@ impl Changes {
         let (mut attempts, mut reached) = (0, at);
         loop {
             match reader.read(check_cancelled) {
-                Err(ChangesError::Archive(ArchiveError::Store(object_store::Error::NotFound { .. })))
-                    if attempts < MAX_ATTEMPTS || reader.at > reached =>
+                Err(ChangesError::Archive(why))
+                    if why.is_listing_stale() && (attempts < MAX_ATTEMPTS || reader.at > reached) =>
                 {
                     attempts = if reader.at > reached { 0 } else { attempts + 1 };
                     reached = reader.at;

@@ -55,7 +55,7 @@ where
 {
     for _ in 1..MAX_ATTEMPTS {
         match find().await {
-            Err(ArchiveError::Store(object_store::Error::NotFound { .. })) => {}
+            Err(why) if why.is_listing_stale() => {}
             found => return found,
         }
     }

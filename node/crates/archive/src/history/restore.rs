@@ -226,7 +226,7 @@ pub async fn restore(
         }
         match target.complete(&chain, progress).await {
             // Compaction has removed a file meanwhile.
-            Err(ArchiveError::Store(object_store::Error::NotFound { .. })) if attempts < MAX_ATTEMPTS => {
+            Err(why) if why.is_listing_stale() && attempts < MAX_ATTEMPTS => {
                 let durable = target.durable.map(|durable| durable.index);
                 attempts = if durable == previous_durable { attempts + 1 } else { 0 };
                 previous_durable = durable;

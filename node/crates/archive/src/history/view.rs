@@ -303,7 +303,7 @@ impl HistoricalView {
         let mut reloaded = lock(&self.reloaded).clone();
         for _ in 0..MAX_RELOADS {
             match reloaded.as_deref().unwrap_or(self).archived_page(page) {
-                Err(ArchiveError::Store(object_store::Error::NotFound { .. })) => {}
+                Err(why) if why.is_listing_stale() => {}
                 read => return read,
             }
             reloaded = Some(self.reload(reloaded.as_ref())?);

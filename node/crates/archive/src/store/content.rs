@@ -271,10 +271,7 @@ impl Folder {
     async fn classify(&self, file: &File, decryptor: &FileDecryptor, why: DecryptionError) -> ArchiveError {
         match Box::pin(self.prefix(file, decryptor.header().len() as u64)).await {
             Ok((header, _)) if header == decryptor.header() => corrupt(&self.name(file), why),
-            Ok(_) => {
-                let source = "it was replaced while it was being read".into();
-                object_store::Error::NotFound { path: self.name(file), source }.into()
-            }
+            Ok(_) => ArchiveError::Replaced(self.name(file)),
             Err(error) => error,
         }
     }

@@ -326,8 +326,9 @@ pub(super) async fn check_file(node: &Node, folder: Folder, file: File) -> Resul
         Ok(Some((index, checksum))) if !is_consistent(node, &folder.database, index, checksum).await? => {
             Err(lost_transactions(index).into())
         }
+        Ok(_) => Ok(()),
         // The survey handles files that are missing.
-        Ok(_) | Err(ArchiveError::Store(object_store::Error::NotFound { .. })) => Ok(()),
+        Err(error) if error.is_listing_stale() => Ok(()),
         Err(error) => Err(error.into()),
     }
 }

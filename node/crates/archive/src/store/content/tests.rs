@@ -160,7 +160,7 @@ async fn a_file_that_another_leader_replaces_during_a_read_is_not_corrupt() {
     let reader = RangeReader::open(&folder, &write(&folder, 3, &content, CHUNK).await).await.unwrap();
     write(&folder, 3, &content, CHUNK).await;
     let result = reader.read(CHUNK_BYTES..2 * CHUNK_BYTES).await;
-    assert!(matches!(result, Err(ArchiveError::Store(object_store::Error::NotFound { .. }))), "{result:?}");
+    assert!(matches!(result, Err(ArchiveError::Replaced(_))), "{result:?}");
 }
 
 #[tokio::test]
