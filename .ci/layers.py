@@ -14,7 +14,7 @@ LAYERS = {
     "server/src": "recover start api dispatch events webhook health backup feed sql",
     "engine/src": "startup tasks witness uploader gate maintenance cluster node transfer config db runtime",
     "engine/src/cluster": "serve vote_lending lifecycle announce membership handover fitness clocks discovery "
-    "rotation settings archive_key pair voters catalog outcome leases holders apps reachability names report "
+    "rotation settings archive_key pair admission voters catalog outcome leases holders apps reachability names report "
     "sampler catch_up probe client message",
     "engine/src/db": "registry database apply repair storage",
 }

@@ -110,6 +110,12 @@ pub enum RaftError {
     /// A quorum didn't respond.
     #[error("no quorum: {0}")]
     NoQuorum(String),
+    /// Another change of the membership is under way, or has come in between. The caller may start over.
+    #[error("no quorum: {0}")]
+    MembershipChanging(String),
+    /// An entry that the call needs was not committed, or its outcome is unknown.
+    #[error("no quorum: {0}")]
+    Proposal(#[from] ProposeError),
     /// The request is not valid in the current state.
     #[error("refused: {0}")]
     Refused(String),

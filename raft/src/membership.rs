@@ -125,7 +125,7 @@ impl Raft {
         self.wait_first_commit().await?;
         let current = self.last_membership().await?;
         if *current.log_id() != Some(log_id(last)) || !is_pair(&current) {
-            return Err(RaftError::NoQuorum("the membership is changing".into()));
+            return Err(RaftError::MembershipChanging("the membership is changing".into()));
         }
         Ok(position(&self.repeat(&current).await?))
     }
@@ -151,7 +151,7 @@ impl Raft {
     async fn change_voters(&self, change: ChangeMembers<NodeId, Peer>, retain: bool) -> RaftResult<()> {
         let current = self.last_membership().await?;
         if current.membership().get_joint_config().len() > 1 {
-            return Err(RaftError::NoQuorum("an earlier membership change is unfinished".into()));
+            return Err(RaftError::MembershipChanging("an earlier membership change is unfinished".into()));
         }
         let last = if is_pair(&current) { Some(self.repeat(&current).await?) } else { *current.log_id() };
         self.change_membership(change, retain, Some(is_last(last))).await
@@ -184,8 +184,8 @@ impl Raft {
                     | ChangeMembershipError::UncommittedLeaderLog(_)),
                 ) => RaftError::NoQuorum(e.to_string()),
                 ClientWriteError::ChangeMembershipError(e) => RaftError::Refused(e.to_string()),
-                // Another leader has changed the membership meanwhile. The caller may start over.
-                ClientWriteError::PreconditionFailed(e) => RaftError::NoQuorum(e.to_string()),
+                // Another leader has changed the membership meanwhile.
+                ClientWriteError::PreconditionFailed(e) => RaftError::MembershipChanging(e.to_string()),
             }),
         }
     }

@@ -64,7 +64,10 @@ async fn the_quorum_depends_on_a_voter_that_moved() {
     // not report a refusal either.
     let deadline = std::time::Instant::now() + TEST_TIMEOUT;
     while let Err(e) = nodes[l].raft.add_learner(id, peer.clone(), TEST_TIMEOUT).await {
-        assert!(matches!(e, RaftError::NoQuorum(_) | RaftError::TimedOut(_)), "{e}");
+        assert!(
+            matches!(e, RaftError::NoQuorum(_) | RaftError::MembershipChanging(_) | RaftError::TimedOut(_)),
+            "{e}"
+        );
         assert!(std::time::Instant::now() < deadline, "{e}");
     }
     let last = propose(&rafts(&nodes), Bytes::from_static(b"after")).await.index;
@@ -258,7 +261,7 @@ async fn a_joint_configuration_of_an_earlier_version_is_ended() {
         let moved = Peer { http_addr: "elsewhere".into(), ..nodes[1].peer() };
         raft.add_learner(2, moved.clone(), TEST_TIMEOUT).await.unwrap();
         for refused in [raft.promote(4).await, raft.demote(2).await, raft.remove(2).await] {
-            assert!(matches!(refused, Err(RaftError::NoQuorum(_))), "{refused:?}");
+            assert!(matches!(refused, Err(RaftError::MembershipChanging(_))), "{refused:?}");
         }
         raft.remove(4).await.unwrap();
         until("the learner has left", || !raft.status().peers.contains_key(&4)).await;

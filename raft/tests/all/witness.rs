@@ -253,7 +253,7 @@ async fn a_winner_sees_that_its_membership_is_superseded() {
     let won = nodes[1].raft.status().membership.unwrap();
     let next = nodes[0].raft.repeat_membership(won).await.unwrap();
     let stale = nodes[0].raft.repeat_membership(won).await;
-    assert!(matches!(stale, Err(RaftError::NoQuorum(_))), "{stale:?}");
+    assert!(matches!(stale, Err(RaftError::MembershipChanging(_))), "{stale:?}");
     let term = nodes[1].raft.fence().await.unwrap();
     assert_eq!(nodes[1].raft.log_end().await.unwrap(), LogEnd { last: next, membership: next });
     // It gives up, and an ordinary election follows.
@@ -316,7 +316,7 @@ async fn a_change_fails_if_another_membership_follows_its_close() {
     let opened = nodes[1].raft.repeat_membership(closed).await.unwrap();
     make_leader(&nodes, 0).await;
     let refused = demotion.await;
-    assert!(matches!(refused, Err(RaftError::NoQuorum(_))), "{refused:?}");
+    assert!(matches!(refused, Err(RaftError::MembershipChanging(_))), "{refused:?}");
     assert_eq!(nodes[0].raft.log_end().await.unwrap().membership, opened);
     nodes[0].raft.demote(2).await.unwrap();
     shut_down(&nodes).await;

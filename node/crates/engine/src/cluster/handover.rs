@@ -9,6 +9,7 @@
 //!
 //! Each timeout below is in addition to [`quire_raft::Raft::round_trip_allowance`] for the member that is awaited.
 
+use super::message::PeerResponse;
 use super::{PeerRequest, call, fitness, voters};
 use crate::node::Node;
 use futures_util::future::join_all;
@@ -51,23 +52,23 @@ pub(crate) enum HandoverError {
     Raft(#[from] RaftError),
 }
 
-impl From<HandoverError> for RaftError {
-    /// A timeout makes the operator's request try again, which suits the causes that pass by themselves.
-    fn from(error: HandoverError) -> RaftError {
+impl From<HandoverError> for PeerResponse {
+    /// The operator's request is tried again if the cause may pass by itself.
+    fn from(error: HandoverError) -> PeerResponse {
         match error {
-            HandoverError::Raft(error) => error,
+            HandoverError::Raft(error) => error.into(),
             HandoverError::Alone
             | HandoverError::Unfit {
                 fitness: Fitness { rank: Rank::DiskFault | Rank::ArchiveFault | Rank::Excluded, .. },
                 ..
-            } => RaftError::Refused(error.to_string()),
-            _ => RaftError::TimedOut(error.to_string()),
+            } => PeerResponse::Refused(error.to_string()),
+            _ => PeerResponse::Unavailable(format!("timed out: {error}")),
         }
     }
 }
 
 /// Transfers the leadership on the operator's request: to the voter `to`, or else to the best one.
-pub(super) async fn step_down(node: &Arc<Node>, to: Option<NodeId>) -> Result<(), RaftError> {
+pub(super) async fn step_down(node: &Arc<Node>, to: Option<NodeId>) -> Result<(), HandoverError> {
     if let Some(to) = to {
         node.raft().check_successor(to)?;
     }

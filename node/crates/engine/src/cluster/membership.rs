@@ -2,6 +2,7 @@
 
 mod replacement;
 
+use super::admission::AdmissionError;
 use super::client::{Attempts, LeaderError, PROBE_TIMEOUT, attempt, call, call_address};
 use super::message::{PeerRequest, PeerResponse, nonce};
 use super::{discovery, fitness, handover, pair, settings, voters};
@@ -23,7 +24,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// On the leader: adds a node as a learner, and promotes it once it has caught up. After an error the node retries, and
 /// the join resumes where it stopped.
-pub(crate) async fn join(node: &Arc<Node>, id: NodeId, peer: Peer, voter: bool) -> Result<(), RaftError> {
+pub(crate) async fn join(
+    node: &Arc<Node>,
+    id: NodeId,
+    peer: Peer,
+    voter: bool,
+) -> Result<(), AdmissionError> {
     let raft = node.raft();
     check_new_member(node, id, &peer).await?;
     let settings_guard = node.settings().first_entry.read().await;
@@ -40,25 +46,22 @@ pub(crate) async fn join(node: &Arc<Node>, id: NodeId, peer: Peer, voter: bool) 
 }
 
 /// On the leader: promotes a learner, unless it is stopping (`vote_lending.rs`).
-async fn promote(node: &Arc<Node>, id: NodeId) -> Result<(), RaftError> {
+async fn promote(node: &Arc<Node>, id: NodeId) -> Result<(), AdmissionError> {
     pair::prove_learner(node, id).await?;
     let _guard = node.changing_voters.lock().await;
     match call(node, id, &PeerRequest::Hello, PROBE_TIMEOUT).await {
         PeerResponse::Hello { stopping: None | Some(false), .. } => {
             voters::update(node, |intended| intended.add(id)).await?;
             pair::prove_peer(node).await?;
-            node.raft().promote(id).await
+            Ok(node.raft().promote(id).await?)
         }
-        _ => Err(RaftError::TimedOut(format!(
-            "node {} is stopping or doesn't respond, so it gets no vote",
-            node.label(id)
-        ))),
+        _ => Err(AdmissionError::Stopping { label: node.label(id) }),
     }
 }
 
 /// Checks whether a node with an empty directory may join under this id. Fails if a member with this id is a voter or
 /// has stored entries, as the node has then lost its log and its votes.
-pub(crate) async fn may_join(node: &Arc<Node>, id: NodeId, peer: Peer) -> Result<(), RaftError> {
+pub(crate) async fn may_join(node: &Arc<Node>, id: NodeId, peer: Peer) -> Result<(), AdmissionError> {
     let raft = node.raft();
     discovery::record_joiner(node, id, &peer.raft_addr);
     // Any node that knows the id as a voter can refuse without the leader: the id is still a voter, or has been removed
@@ -97,16 +100,16 @@ fn check_lost_disk(status: &RaftStatus, id: NodeId, peer: &Peer) -> Result<(), R
     )))
 }
 
-async fn check_new_member(node: &Arc<Node>, id: NodeId, peer: &Peer) -> Result<(), RaftError> {
+async fn check_new_member(node: &Arc<Node>, id: NodeId, peer: &Peer) -> Result<(), AdmissionError> {
     let raft = node.raft();
     let status = raft.status();
     if !node.lifecycle().admits_nodes() {
-        return Err(RaftError::NoQuorum("the cluster is still being started".into()));
+        return Err(AdmissionError::Starting);
     }
     if raft.is_abandoned(id) {
         return Err(RaftError::Refused(format!(
             "node id {id} belonged to a member that this cluster was recovered without; use an id that was never used"
-        )));
+        )).into());
     }
     // Waits for the entries that the leader knows to be committed, as they may remove members. A node without a cluster
     // has no such entries.
@@ -117,9 +120,9 @@ async fn check_new_member(node: &Arc<Node>, id: NodeId, peer: &Peer) -> Result<(
         return Err(RaftError::Refused(format!(
             "node id {id} was removed from this cluster, and ids are not used again: start the new node with a \
              --node-id that was never used, and an empty data directory"
-        )));
+        )).into());
     }
-    check_id(&status, id, peer)
+    Ok(check_id(&status, id, peer)?)
 }
 
 /// On the leader: updates a member's addresses, and promotes it if it wants a vote.
@@ -129,7 +132,7 @@ pub(crate) async fn serve_announce(
     peer: Peer,
     voter: bool,
     committed: Option<LogPosition>,
-) -> Result<PeerResponse, RaftError> {
+) -> Result<PeerResponse, AdmissionError> {
     let raft = node.raft();
     if let Some(address) = find_running_original(node, id, &peer.raft_addr).await {
         // Only the leader knows which of the two processes is the member.
@@ -163,7 +166,7 @@ pub(crate) async fn serve_announce(
         pair::prove_peer(node).await?;
         match raft.add_learner(id, peer, Duration::ZERO).await {
             Ok(()) | Err(RaftError::NotCaughtUp { .. }) => {}
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.into()),
         }
     }
     if voter && !status.voters.contains(&id) {
@@ -217,13 +220,13 @@ pub(crate) async fn serve_remove(node: &Arc<Node>, id: NodeId) -> Result<PeerRes
     check_archive_without(node, id).await?;
     if id == node.id() {
         check_quorum_without(node, id).await?;
-        handover::resign(node, "it is being removed").await.map_err(|error| match error.into() {
-            RaftError::Refused(why) => {
-                RaftError::Refused(format!("node {} leads, and {why}", node.label(id)))
+        return Ok(match handover::resign(node, "it is being removed").await.map_err(PeerResponse::from) {
+            Ok(()) => PeerResponse::NotLeader(None),
+            Err(PeerResponse::Refused(why)) => {
+                PeerResponse::Refused(format!("node {} leads, and {why}", node.label(id)))
             }
-            error => error,
-        })?;
-        return Ok(PeerResponse::NotLeader(None));
+            Err(response) => response,
+        });
     }
     remove_other(node, id, Removal::Shrink).await?;
     info!(node = id, name = node.names.get(id), "removed from the cluster");
@@ -273,7 +276,7 @@ pub(crate) async fn remove_other(node: &Node, id: NodeId, removal: Removal) -> R
 /// as a voter with a full or stalled disk may still respond to probes.
 async fn check_quorum_without(node: &Node, id: NodeId) -> Result<(), RaftError> {
     let barrier = node.raft().propose(Command::Barrier { nonce: nonce() }.encode()).await;
-    let index = barrier.map_err(|error| RaftError::NoQuorum(error.to_string()))?.index;
+    let index = barrier?.index;
     let lagging = |status: &RaftStatus| -> Vec<NodeId> {
         let others = status.voters.iter().filter(|voter| ![id, status.node_id].contains(voter));
         others

@@ -18,6 +18,7 @@
 //! | `settings` | the settings that all nodes share |
 //! | `archive_key` | on the leader: checks the members' keys for an encrypted archive |
 //! | `pair` | on the leader: what the setting `witness` adds to changes of the membership |
+//! | `admission` | why the leader doesn't admit a node, or gives it no vote |
 //! | [`voters`] | the intended number of voters |
 //! | [`catalog`] | the cluster's databases: created, opened, dropped, verified |
 //! | `outcome` | finds the outcome of a transaction |
@@ -33,6 +34,7 @@
 //! | `client` | sends requests to the leader, or to another node |
 //! | `message` | the requests and responses |
 
+mod admission;
 pub(crate) mod announce;
 pub mod apps;
 mod archive_key;

@@ -4,6 +4,7 @@
 //! While a membership with two voters is in the log but isn't committed, neither voter can take over. So the peer proves
 //! that it can store an entry just before each such membership is proposed.
 
+use super::admission::AdmissionError;
 use super::client::{ATTEMPT_TIMEOUT, PROBE_TIMEOUT, RETRY_DELAY, call};
 use super::message::{PeerRequest, PeerResponse, nonce};
 use super::{report, voters};
@@ -42,7 +43,7 @@ pub(super) async fn prove_peer(node: &Node) -> Result<(), RaftError> {
 }
 
 /// Before a promotion that forms a pair with a witness: waits for unbroken contact, and has the learner store an entry.
-pub(super) async fn prove_learner(node: &Arc<Node>, id: NodeId) -> Result<(), RaftError> {
+pub(super) async fn prove_learner(node: &Arc<Node>, id: NodeId) -> Result<(), AdmissionError> {
     if !has_witness(node) || node.raft_status().voters.len() != 1 {
         return Ok(());
     }
@@ -52,30 +53,27 @@ pub(super) async fn prove_learner(node: &Arc<Node>, id: NodeId) -> Result<(), Ra
         match call(node, id, &request, limit).await {
             PeerResponse::Index(_) => sleep(RETRY_DELAY).await,
             other => {
-                return Err(RaftError::TimedOut(format!(
-                    "no stable contact with node {}: {other:?}",
-                    node.label(id)
-                )));
+                return Err(AdmissionError::UnstableContact { label: node.label(id), response: other.into() });
             }
         }
     }
     check_bucket(node, id).await?;
-    store_barrier(node, id).await
+    Ok(store_barrier(node, id).await?)
 }
 
 /// Fails if a new node hasn't found the archive that this one writes. While that fails here too, a second copy matters more.
-async fn check_bucket(node: &Arc<Node>, id: NodeId) -> Result<(), RaftError> {
+async fn check_bucket(node: &Arc<Node>, id: NodeId) -> Result<(), AdmissionError> {
     let has_archive = node.archive().status().is_some_and(|status| status.error.is_none());
     if !has_archive || voters::intended(node).ids.contains(&id) {
         return Ok(());
     }
-    let why = match report::fetch(node, id, None, PROBE_TIMEOUT + node.raft().round_trip_allowance(id)).await
-    {
-        Ok(report) if report["has_found_archive"] == false => "it hasn't read the cluster's archive".into(),
-        Ok(_) => return Ok(()),
-        Err(error) => error.to_string(),
-    };
-    Err(RaftError::TimedOut(format!("node {} gets no vote yet: {why}", node.label(id))))
+    match report::fetch(node, id, None, PROBE_TIMEOUT + node.raft().round_trip_allowance(id)).await {
+        Ok(report) if report["has_found_archive"] == false => {
+            Err(AdmissionError::ArchiveUnread { label: node.label(id) })
+        }
+        Ok(_) => Ok(()),
+        Err(error) => Err(AdmissionError::NoReport { label: node.label(id), error }),
+    }
 }
 
 async fn store_barrier(node: &Node, id: NodeId) -> Result<(), RaftError> {
@@ -116,7 +114,7 @@ pub(super) async fn turn_off(node: &Node, change: SettingChange) -> Result<u64, 
     }
     // Another leader may have opened a later membership.
     let proposed = node.raft().propose_in_term(Command::Configure(change).encode(), status.term).await;
-    let index = proposed.map_err(|error| RaftError::NoQuorum(error.to_string()))?.index;
+    let index = proposed?.index;
     node.wait_dispatched(index).await;
     Ok(index)
 }

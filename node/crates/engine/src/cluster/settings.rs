@@ -5,6 +5,7 @@
 //! each node uses its own flags, and the leader writes no chained entries, which an earlier version can't read either.
 //! The setting `witness` and an encrypted archive need later versions still, and are checked in the same way.
 
+use super::admission::AdmissionError;
 use super::client::{ATTEMPT_TIMEOUT, LeaderError, call, call_address, call_leader, read_index};
 use super::message::{PeerRequest, PeerResponse};
 use super::{archive_key, pair, voters};
@@ -120,7 +121,7 @@ async fn check_members(node: &Arc<Node>, request: &PeerRequest, what: &str) -> R
 }
 
 /// Fails unless a joining node can read this cluster's log.
-pub(super) async fn check_joining(node: &Arc<Node>, peer: &Peer) -> Result<(), RaftError> {
+pub(super) async fn check_joining(node: &Arc<Node>, peer: &Peer) -> Result<(), AdmissionError> {
     let is_encrypted = archive_key::is_needed(node);
     if node.settings().cluster().borrow().index == 0 && !is_encrypted || fault::emulates_old_protocol() {
         return Ok(());
@@ -140,12 +141,9 @@ pub(super) async fn check_joining(node: &Arc<Node>, peer: &Peer) -> Result<(), R
     };
     match call_address(node, &peer.raft_addr, &request, PROBE_TIMEOUT).await {
         Err(RequestError::PeerTooOld) => {
-            Err(RaftError::Refused(format!("this cluster {what}: upgrade the new node")))
+            Err(RaftError::Refused(format!("this cluster {what}: upgrade the new node")).into())
         }
-        // The joining node retries.
-        Err(error) => {
-            Err(RaftError::TimedOut(format!("requesting the version of {}: {error}", peer.raft_addr)))
-        }
+        Err(error) => Err(AdmissionError::UnknownVersion { address: peer.raft_addr.clone(), error }),
         Ok(_) => Ok(()),
     }
 }

@@ -42,7 +42,7 @@ pub(super) async fn update(
     if can_store(node) && stored(node).as_ref() != Some(&next) {
         let change = SettingChange::Set { key: VOTERS.into(), value: serde_json::to_string(&next).ok() };
         let proposed = node.raft().propose(Command::Configure(change).encode()).await;
-        node.wait_dispatched(proposed.map_err(|error| RaftError::NoQuorum(error.to_string()))?.index).await;
+        node.wait_dispatched(proposed?.index).await;
     }
     Ok(next)
 }

@@ -5,11 +5,12 @@
 //! the member learns that it was removed when it returns.
 
 use super::{Removal, remove_other};
+use crate::cluster::admission::AdmissionError;
 use crate::cluster::client::{PROBE_TIMEOUT, call_address};
 use crate::cluster::message::{PeerRequest, PeerResponse};
 use crate::cluster::reachability::is_down;
 use crate::node::Node;
-use quire_raft::{NodeId, Peer, RaftError};
+use quire_raft::{NodeId, Peer};
 use std::sync::Arc;
 use tracing::warn;
 
@@ -19,7 +20,7 @@ pub(super) async fn remove_predecessor(
     id: NodeId,
     peer: &Peer,
     votes: bool,
-) -> Result<(), RaftError> {
+) -> Result<(), AdmissionError> {
     let status = node.raft_status();
     if status.leader != Some(node.id()) || status.peers.contains_key(&id) {
         return Ok(());
@@ -27,10 +28,8 @@ pub(super) async fn remove_predecessor(
     let name = match call_address(node, &peer.raft_addr, &PeerRequest::Hello, PROBE_TIMEOUT).await {
         Ok(PeerResponse::Hello { node_id, name, .. }) if node_id == id => name,
         other => {
-            return Err(RaftError::TimedOut(format!(
-                "contacting node {id} at {}: {other:?}",
-                peer.raft_addr
-            )));
+            let address = peer.raft_addr.clone();
+            return Err(AdmissionError::Unidentified { id, address, response: other.into() });
         }
     };
     if let Some(name) = &name {
@@ -44,8 +43,8 @@ pub(super) async fn remove_predecessor(
     if old == node.id() || !votes && status.voters.contains(&old) || !is_down(node, old).await {
         return Ok(());
     }
-    let retry = |why| RaftError::NoQuorum(format!("node {} can't be replaced yet: {why}", node.label(old)));
-    remove_other(node, old, Removal::Replace).await.map_err(retry)?;
+    let stays = |error| AdmissionError::PredecessorStays { label: node.label(old), error: Box::new(error) };
+    remove_other(node, old, Removal::Replace).await.map_err(stays)?;
     warn!(node = old, by = id, name, "replaced an unresponsive member");
     Ok(())
 }

@@ -55,7 +55,7 @@ impl RaftHandle {
                 .propose_voters(&voters, last, clock::now())
                 .inspect(|_| world.reach(replica.id, milestone))
         };
-        self.submit(propose, None, None).await.map_err(|error| RaftError::NoQuorum(error.to_string()))
+        self.submit(propose, None, None).await.map_err(RaftError::from)
     }
 
     /// A long delay here is what a frozen process looks like to the rules.
@@ -92,7 +92,7 @@ impl RaftWitness for RaftHandle {
             self.read_barrier(2 * self.liveness_timeout()).await?;
             match Vec::from_iter(self.status().voters) {
                 voters if voters.len() == 2 => self.commit_voters(voters, last, Milestone::Repeat).await,
-                _ => Err(RaftError::NoQuorum("the membership is changing".into())),
+                _ => Err(RaftError::MembershipChanging("the membership is changing".into())),
             }
         })
     }
