@@ -53,7 +53,10 @@ pub(super) async fn prove_learner(node: &Arc<Node>, id: NodeId) -> Result<(), Ad
         match call(node, id, &request, limit).await {
             PeerResponse::Index(_) => sleep(RETRY_DELAY).await,
             other => {
-                return Err(AdmissionError::UnstableContact { label: node.label(id), response: other.into() });
+                return Err(AdmissionError::UnstableContact {
+                    label: node.label(id),
+                    response: other.into(),
+                });
             }
         }
     }

@@ -20,6 +20,16 @@ pub enum DbError {
         /// The operating system's error.
         error: io::Error,
     },
+    /// A reader, a writer or the replay of the log keeps an operation from running now.
+    #[error("{}: {what}: {}", path.display(), why.unwrap_or("resource busy"))]
+    Busy {
+        /// The database file.
+        path: PathBuf,
+        /// The operation, such as "checkpointing it".
+        what: &'static str,
+        /// What is in the way, if `what` doesn't say so.
+        why: Option<&'static str>,
+    },
     /// A file, or a log entry of the database, can't be decoded.
     #[error("{}: {error}; remove this node, and join under a new id with an empty data directory", path.display())]
     Format {

@@ -20,7 +20,6 @@ use quire_node_core::command::DbId;
 use quire_node_util::lock::lock;
 use quire_vfs::format::PageNo;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -71,7 +70,7 @@ impl RepairError {
             RepairError::Files(error) if error.is_disk_full() => {
                 format!("{self}; free space on the disk of {disk}: the node retries automatically")
             }
-            RepairError::Files(DbError::Io { error, .. }) if error.kind() == ErrorKind::ResourceBusy => {
+            RepairError::Files(DbError::Busy { .. }) => {
                 format!("{self}; end long reads of {name} on this node: the node retries automatically")
             }
             RepairError::Files(_) => {
@@ -344,6 +343,7 @@ fn start_page(mark: ScrubMark, now: u64, period: Duration) -> Option<PageNo> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::ErrorKind;
 
     /// A full disk must not lead to the advice to replace the valid replicas of all nodes with a backup.
     #[test]
@@ -352,6 +352,7 @@ mod tests {
         let files = |kind: ErrorKind| {
             RepairError::Files(DbError::Io { path: "app.db-wal".into(), what: "writing", error: kind.into() })
         };
+        let busy = DbError::Busy { path: "app.db".into(), what: "checkpointing it", why: None };
         let full = ErrorKind::StorageFull;
         let remedy =
             |error: &RepairError, was_disk_full| error.remedy("app", Path::new("/db"), was_disk_full);
@@ -362,7 +363,7 @@ mod tests {
             (files(full), true, "free space on the disk of /db: the node retries automatically"),
             (files(full), false, "free space on the disk of /db"),
             (files(ErrorKind::PermissionDenied), false, "check the disk of /db"),
-            (files(ErrorKind::ResourceBusy), false, "end long reads of app"),
+            (RepairError::Files(busy), false, "end long reads of app"),
             (failed(Obstacle::Refused), false, "if none has them, restore a backup"),
             (failed(Obstacle::Network), false, "start the others"),
             (failed(Obstacle::Transient), false, "the node tries again"),

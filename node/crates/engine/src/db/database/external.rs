@@ -15,7 +15,6 @@ use crate::db::repair::on_open::remove_journal;
 use crate::db::repair::rebuild::Rebuild;
 use crate::db::storage::side_file::Durable;
 use crate::runtime::{blocking, clock};
-use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::info;
@@ -55,8 +54,8 @@ impl Database {
         }
         // The next lessor would not know about an unsent proposal, so its barriers could overtake the proposal.
         if self.state().write.has_unsent_proposal() {
-            let busy = io::Error::new(io::ErrorKind::ResourceBusy, "a proposal has not reached Raft yet");
-            return Err(DbError::io(self.path(), "writing new files")(busy));
+            let why = Some("a proposal has not reached Raft yet");
+            return Err(DbError::Busy { path: self.path().into(), what: "writing new files", why });
         }
         let _no_checkpoint = self.storage.lock_checkpoints();
         let rebuild = {

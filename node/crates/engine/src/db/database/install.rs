@@ -46,8 +46,11 @@ impl Database {
             Ok((!pending()).then_some(()))
         })?;
         let why = "the last installed state is not checkpointed yet; does a reader hold an old snapshot?";
-        let busy = || io::Error::new(io::ErrorKind::ResourceBusy, why);
-        done.ok_or_else(|| DbError::io(self.path(), "checkpointing it")(busy()))
+        done.ok_or_else(|| DbError::Busy {
+            path: self.path().into(),
+            what: "checkpointing it",
+            why: Some(why),
+        })
     }
 }
 

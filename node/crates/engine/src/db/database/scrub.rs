@@ -7,7 +7,6 @@ use crate::db::repair::compare::is_corruption;
 use crate::db::repair::verification::Scrubbed;
 use crate::db::storage::side_file::{Durable, ScrubMark};
 use quire_vfs::format::PageNo;
-use std::io;
 use std::sync::Arc;
 
 /// Bytes that a scrub reads at once.
@@ -29,8 +28,8 @@ impl Database {
             Err(error) => return Err(error),
         };
         if !view.should_match_hashes {
-            let busy = io::Error::from(io::ErrorKind::ResourceBusy);
-            return Err(DbError::io(self.path(), "scrubbing it while the log is being replayed")(busy));
+            let what = "scrubbing it while the log is being replayed";
+            return Err(DbError::Busy { path: self.path().into(), what, why: None });
         }
         let last = from.0.saturating_add(count - 1).min(view.pages);
         let mut page = vec![0; self.page_size.bytes()];

@@ -227,8 +227,7 @@ impl Database {
     /// As [`Database::wait_view`], with the hashes of only `count` pages from `first` on.
     pub(crate) fn wait_view_of(self: &Arc<Self>, first: PageNo, count: u32) -> Result<View, DbError> {
         let view = retry_while_busy(|| self.view(first, count))?;
-        let busy = || io::Error::from(io::ErrorKind::ResourceBusy);
-        view.ok_or_else(|| DbError::io(self.path(), "taking a view of it")(busy()))
+        view.ok_or_else(|| DbError::Busy { path: self.path().into(), what: "taking a view of it", why: None })
     }
 }
 
