@@ -28,7 +28,7 @@ use budget::HeadBudget;
 use capacity::{MAX_CONNECTIONS, ProxyCapacity};
 use drain::{DrainGuards, ProxyDrain};
 use headers::ClientHeaders;
-use hop::{Caller, Endpoints};
+use hop::{Caller, Endpoints, HopError};
 use http::{HttpTracker, Traffic};
 use ipnet::IpNet;
 use nix::libc::{EMFILE, ENFILE};
@@ -269,7 +269,9 @@ impl Target {
     async fn forward(&self, mut client: TcpStream, port: &Port, open: watch::Receiver<()>) -> io::Result<()> {
         client.set_nodelay(true)?;
         let (mut endpoints, mut port) = (Endpoints::of(&client)?, port);
-        let caller = if port.forward.is_some() { Caller::Client } else { self.identify(&mut client).await? };
+        let caller =
+            if port.forward.is_some() { Some(Caller::Client) } else { self.identify(&mut client).await };
+        let Some(caller) = caller else { return Ok(()) };
         if let Caller::Forwarding(position) = caller {
             let Some(signed) = self.challenge(&mut client).await? else { return Ok(()) };
             let Some(found) = self.find_forward(position, signed.destination.port(), endpoints) else {
@@ -328,25 +330,26 @@ impl Target {
     }
 
     /// Finds out who has connected to `--listen`, and tells the user once if that may be a client of another protocol.
-    async fn identify(&self, client: &mut TcpStream) -> io::Result<Caller> {
+    async fn identify(&self, client: &mut TcpStream) -> Option<Caller> {
         static NOTED: Once = Once::new();
         let began = Instant::now();
-        let caller = tokio::select! {
+        let is_other_protocol = tokio::select! {
             biased;
-            caller = hop::identify(client) => caller,
-            () = sleep(FIRST_BYTES_TIMEOUT) => Err(io::ErrorKind::TimedOut.into()),
-            () = async { self.drain.wait_closed().await; sleep(LAST_BYTES_TIMEOUT).await } => return Err(io::ErrorKind::TimedOut.into()),
+            caller = hop::identify(client) => match caller {
+                Ok(Some(caller)) => return Some(caller),
+                Ok(None) => true,
+                // A balancer's check of the port leaves at once.
+                Err(_) => began.elapsed() > CONNECT_TIMEOUT,
+            },
+            () = sleep(FIRST_BYTES_TIMEOUT) => true,
+            () = async { self.drain.wait_closed().await; sleep(LAST_BYTES_TIMEOUT).await } => false,
         };
-        // A balancer's check of the port leaves at once.
-        if caller
-            .as_ref()
-            .is_err_and(|it| it.kind() == io::ErrorKind::InvalidData || began.elapsed() > CONNECT_TIMEOUT)
-        {
+        if is_other_protocol {
             NOTED.call_once(|| {
                 note!("a client of --listen sent no HTTP request. If it uses another protocol, use --forward")
             });
         }
-        caller
+        None
     }
 
     async fn challenge(&self, standby: &mut TcpStream) -> io::Result<Option<Endpoints>> {
@@ -383,17 +386,19 @@ impl Target {
     }
 
     /// Checks that another process accepts this port's connections at the active machine's address.
-    async fn check_hop(&self, address: &str, port: &Port) -> io::Result<()> {
+    async fn check_hop(&self, address: &str, port: &Port) -> Result<(), HopError> {
         let sign =
             |nonce: &_| Endpoints { source: port.bound, destination: port.bound }.sign(nonce, &self.keys());
         let stream = match port.forward {
-            Some(_) => timeout(CONNECT_TIMEOUT, hop::open(address, port.forward, sign)).await??,
+            Some(_) => timeout(CONNECT_TIMEOUT, hop::open(address, port.forward, sign))
+                .await
+                .map_err(io::Error::from)??,
             None => dial(address).await?,
         };
         let (hop, bound) = (Endpoints::of(&stream)?, self.ports[0].bound);
         let is_own_ip = hop.source.ip() == bound.ip() || bound.ip().is_unspecified() && hop.is_local();
         match is_own_ip && hop.source.port() == bound.port() {
-            true => Err(io::Error::other("that address leads back to this machine")),
+            true => Err(io::Error::other("that address leads back to this machine").into()),
             false => Ok(()),
         }
     }
@@ -469,7 +474,7 @@ impl Target {
                 match &location {
                     AppLocation::Here => {
                         let delivered = self.drain.delivered.subscribe();
-                        io::Result::Ok((self.dial_app(app).await?, NextHop::App(delivered)))
+                        Ok::<_, HopError>((self.dial_app(app).await?, NextHop::App(delivered)))
                     }
                     AppLocation::There(address) if caller == Caller::Client => {
                         let _held = self.drain.held.subscribe();
@@ -490,8 +495,8 @@ impl Target {
             };
             match result {
                 Ok(next) => return Some(next),
-                Err(error) if error.kind() == io::ErrorKind::QuotaExceeded => return None,
-                Err(error) if matches!(error.raw_os_error(), Some(EMFILE | ENFILE)) => {
+                Err(HopError::AtLimit) => return None,
+                Err(HopError::Io(error)) if matches!(error.raw_os_error(), Some(EMFILE | ENFILE)) => {
                     self.capacity.refused.notify_one();
                     return None;
                 }

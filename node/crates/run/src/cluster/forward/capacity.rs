@@ -54,7 +54,8 @@ impl ProxyCapacity {
         };
         tokio::spawn(async move {
             let _permit = permit;
-            if let Ok(Ok(Caller::Standby)) = timeout(CONNECT_TIMEOUT, hop::identify(&mut client)).await {
+            if let Ok(Ok(Some(Caller::Standby))) = timeout(CONNECT_TIMEOUT, hop::identify(&mut client)).await
+            {
                 timeout(CONNECT_TIMEOUT, hop::challenge(&mut client, &[])).await??;
             }
             reply::close(client, Some(AT_LIMIT)).await

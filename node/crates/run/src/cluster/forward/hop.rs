@@ -85,13 +85,23 @@ impl Endpoints {
     }
 }
 
+/// A connection to the app, or to the active `quire run`, has failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HopError {
+    /// The active proxy is at its limit.
+    #[error("quota exceeded")]
+    AtLimit,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 /// Connects to the active `quire run`. Without `forward`, the app has been reached when this returns; with it, one more
-/// byte says so. `QuotaExceeded` means that the active proxy is at its limit.
+/// byte says so.
 pub(super) async fn open(
     address: &str,
     forward: Option<u16>,
     sign: impl FnOnce(&Nonce) -> Vec<u8>,
-) -> io::Result<TcpStream> {
+) -> Result<TcpStream, HopError> {
     let (mut stream, began, mut nonce) = (dial(address).await?, Instant::now(), Nonce::default());
     keep_alive(&stream)?;
     let preamble =
@@ -99,11 +109,11 @@ pub(super) async fn open(
     stream.write_all(&preamble).await?;
     let unknown = |_| io::Error::other("it accepts no --forward for that port");
     match stream.read_exact(&mut nonce).await {
-        Ok(_) if AT_LIMIT.encode().starts_with(&nonce) => return Err(io::ErrorKind::QuotaExceeded.into()),
+        Ok(_) if AT_LIMIT.encode().starts_with(&nonce) => return Err(HopError::AtLimit),
         Ok(_) => stream.write_all(&sign(&nonce)).await?,
-        Err(error) if forward.is_some() => return Err(unknown(error)),
+        Err(error) if forward.is_some() => return Err(unknown(error).into()),
         // It has held the connection, so it knows version 2. With version 1, the client couldn't follow the app.
-        Err(error) if began.elapsed() >= CONNECT_TIMEOUT => return Err(error),
+        Err(error) if began.elapsed() >= CONNECT_TIMEOUT => return Err(error.into()),
         Err(_) => {
             stream = dial(address).await?;
             stream.write_all(PREAMBLE_1).await?;
@@ -115,19 +125,19 @@ pub(super) async fn open(
     Ok(stream)
 }
 
-/// Waits for a connection's first byte, and consumes its preamble if it has one.
-pub(super) async fn identify(stream: &mut TcpStream) -> io::Result<Caller> {
+/// Waits for a connection's first byte, and consumes its preamble if it has one. `None` if that is no known preamble.
+pub(super) async fn identify(stream: &mut TcpStream) -> io::Result<Option<Caller>> {
     if peek(stream).await? != PREAMBLE_1[0] {
-        return Ok(Caller::Client);
+        return Ok(Some(Caller::Client));
     }
     let mut preamble = [0; PREAMBLE_1.len()];
     stream.read_exact(&mut preamble).await?;
-    match &preamble {
-        PREAMBLE_1 => Ok(Caller::OldStandby),
-        PREAMBLE_2 => Ok(Caller::Standby),
-        PREAMBLE_3 => stream.read_u16().await.map(Caller::Forwarding),
-        _ => Err(io::ErrorKind::InvalidData.into()),
-    }
+    Ok(match &preamble {
+        PREAMBLE_1 => Some(Caller::OldStandby),
+        PREAMBLE_2 => Some(Caller::Standby),
+        PREAMBLE_3 => Some(Caller::Forwarding(stream.read_u16().await?)),
+        _ => None,
+    })
 }
 
 /// Requests a client's addresses from a standby. Returns `None` if they aren't authentic.
