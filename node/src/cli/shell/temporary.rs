@@ -16,7 +16,7 @@ use bytes::Bytes;
 use quire_node_util::text::Utf8;
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read};
+use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
@@ -81,7 +81,7 @@ impl LostObjects {
         input: &mut dyn BufRead,
         depth: usize,
         is_cleared: &mut dyn FnMut(&str) -> bool,
-    ) -> io::Result<Option<String>> {
+    ) -> Result<Option<String>, ReadAheadError> {
         let mut buffer = InputBuffer::default();
         while let Some(line) = read_line(input)? {
             for item in buffer.take(&line) {
@@ -90,10 +90,7 @@ impl LostObjects {
                         let name = args.concat();
                         // A pipe can be read only once.
                         if depth >= MAX_DEPTH || !std::fs::metadata(&name)?.is_file() {
-                            return Err(io::Error::new(
-                                ErrorKind::WouldBlock,
-                                format!("{name} can't be read in advance"),
-                            ));
+                            return Err(ReadAheadError::Nested(name));
                         }
                         self.find_use(
                             &mut BufReader::new(Utf8::new(File::open(name)?)),
@@ -149,9 +146,9 @@ impl Shell {
             let lost = LostObjects { objects: tables, still_exist: true, ..LostObjects::default() };
             match self.find_later_use(lost, line(), COMMIT_READ_AHEAD_TIMEOUT) {
                 Ok(Some(name)) => return Err(ShellError::Diverged(reason(name))),
-                Err(why) if why.kind() != ErrorKind::WouldBlock => return Err(unreadable(why)),
                 // The writer of the pipe may be waiting for this commit.
-                Ok(None) | Err(_) => {}
+                Ok(None) | Err(ReadAheadError::TimedOut | ReadAheadError::Nested(_)) => {}
+                Err(why) => return Err(unreadable(why)),
             }
         }
         Ok(objects)
@@ -163,7 +160,7 @@ impl Shell {
         mut lost: LostObjects,
         mut line: String,
         timeout: Duration,
-    ) -> io::Result<Option<String>> {
+    ) -> Result<Option<String>, ReadAheadError> {
         let can_ask = lost.still_exist;
         let mut is_cleared = |sql: &str| can_ask && self.session.is_query_without_temporary_tables(sql);
         for input in self.inputs.iter_mut().rev() {
@@ -179,7 +176,21 @@ impl Shell {
     }
 }
 
-fn unreadable(why: io::Error) -> ShellError {
+/// The rest of a script can't be searched.
+#[derive(Debug, thiserror::Error)]
+enum ReadAheadError {
+    #[error("the input didn't end within .timeout")]
+    TimedOut,
+    /// The script reads this pipe, or nests files too deeply.
+    #[error("{0} can't be read in advance")]
+    Nested(String),
+    #[error("it has more than {} GiB", MAX_READ_AHEAD_BYTES >> 30)]
+    TooLong,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+fn unreadable(why: ReadAheadError) -> ShellError {
     ShellError::Diverged(format!(
         "it has lost a temporary object that the rest may use ({why}); drop that before the COMMIT"
     ))
@@ -187,20 +198,18 @@ fn unreadable(why: io::Error) -> ShellError {
 
 /// Returns the unread part of an input without consuming it, and an error if that is incomplete. This has a timeout, as the
 /// writer of a pipe may be waiting for the shell's output.
-fn read_ahead(input: &mut ShellInput, timeout: Duration) -> (Bytes, io::Result<()>) {
+fn read_ahead(input: &mut ShellInput, timeout: Duration) -> (Bytes, Result<(), ReadAheadError>) {
     let mut rest = BackgroundReader::new(std::mem::replace(input, Box::new(io::empty())));
     let (began, mut text) = (Instant::now(), Vec::new());
     let end = loop {
         if text.len() > MAX_READ_AHEAD_BYTES {
-            break Err(io::Error::other(format!("it has more than {} GiB", MAX_READ_AHEAD_BYTES >> 30)));
+            break Err(ReadAheadError::TooLong);
         }
         match rest.chunks.recv_timeout(timeout.saturating_sub(began.elapsed())) {
             Ok(Ok(chunk)) => text.extend(chunk),
-            Ok(Err(error)) => break Err(io::Error::other(rest.error.insert(error).to_string())),
+            Ok(Err(error)) => break Err(io::Error::other(rest.error.insert(error).to_string()).into()),
             Err(RecvTimeoutError::Disconnected) => break Ok(()),
-            Err(RecvTimeoutError::Timeout) => {
-                break Err(io::Error::new(ErrorKind::WouldBlock, "the input didn't end within .timeout"));
-            }
+            Err(RecvTimeoutError::Timeout) => break Err(ReadAheadError::TimedOut),
         }
     };
     let text = Bytes::from(text);
