@@ -40,6 +40,7 @@ pub(crate) mod passwd;
 mod process_1;
 mod progress;
 pub(crate) mod recover;
+mod released;
 pub(crate) mod restore;
 mod revert;
 pub(crate) mod run;

@@ -3,12 +3,14 @@
 mod apps;
 
 use super::client::{Client, error_message};
+use super::released;
 use crate::args::ClientArgs;
 use anyhow::Context as _;
 use quire_node_apps::printable;
 use quire_node_engine::cluster::report::MemberReport;
 use quire_node_engine::node::archived::ArchiveStatus;
 use quire_node_engine::runtime::clock;
+use quire_node_server::health::readiness::lacks_leader;
 use quire_node_server::health::responses::{Member, MemberList, StoreStatus, label_of};
 use quire_node_server::health::{self, Finding, HealthVerdict, RaftView, Severity};
 use serde::Deserialize as _;
@@ -78,15 +80,14 @@ fn assess_for_earlier_version(
     }
     let ready = client.fetch("/readyz", READY_TIMEOUT).map(error_message);
     let view = RaftView {
-        is_confirmed: nodes.iter().any(|node| node.leader) && ready.is_ok_and(|it| !it.contains("[-]leader")),
+        is_confirmed: nodes.iter().any(|node| node.leader) && ready.is_ok_and(|it| !lacks_leader(&it)),
         intended_voters: 0,
         not_serving: (store.removed.as_ref().map(|why| format!("is out of service: {why}")))
             .or_else(|| Some(format!("has no cluster yet: {}", store.restoring.as_ref()?))),
         change: store.membership_change.clone(),
         ..RaftView::default()
     };
-    let needs_http =
-        nodes.iter().any(|node| node.error.as_ref().is_some_and(|why| why.starts_with("HTTP at")));
+    let needs_http = nodes.iter().any(released::has_closed_http_port);
     let mut list = health::assess(&view, nodes);
     if let Some(verdict) = list.verdict.as_mut().filter(|_| needs_http) {
         verdict

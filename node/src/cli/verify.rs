@@ -2,10 +2,10 @@
 
 use super::archive::ArchiveFaults;
 use super::client::{Client, list, text};
+use super::released;
 use crate::args::VerifyArgs;
 use anyhow::{Context as _, bail};
 use quire_node_server::health::responses::{Member, MemberList, label_of};
-use quire_vfs::gate::proto::IS_COMPARED;
 use serde::{Deserialize as _, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -87,9 +87,9 @@ fn verify_with(client: &Client, files: bool, scrub: bool, timeout: Duration) -> 
         let report = verify_once(client, files, scrub, timeout)?;
         let is_compared = |result: &Value| {
             // Nodes up to 0.3.0 send only the text.
-            result["error"]
-                .as_str()
-                .is_some_and(|why| result["comparing"].as_bool().unwrap_or_else(|| why.contains(IS_COMPARED)))
+            result["error"].as_str().is_some_and(|why| {
+                result["comparing"].as_bool().unwrap_or_else(|| released::is_comparing(why))
+            })
         };
         if !report.databases.values().flatten().any(is_compared) || Instant::now() >= deadline {
             return Ok(report);

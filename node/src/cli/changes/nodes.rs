@@ -7,6 +7,7 @@ use crate::args::ClientArgs;
 use crate::cli::client::{Client, describe_error, error_message};
 use crate::cli::failover::Failover;
 use crate::cli::shell::visible;
+use quire_node_server::health::readiness::lacks_leader;
 use serde_json::Value;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -128,8 +129,7 @@ impl FeedNodes {
         }
         self.checked_at = Some(Instant::now());
         let response = self.nodes.client.fetch("/readyz", REQUEST_TIMEOUT);
-        response
-            .is_ok_and(|response| response.status() == 503 && error_message(response).contains("[-]leader"))
+        response.is_ok_and(|response| response.status() == 503 && lacks_leader(&error_message(response)))
     }
 
     pub(super) fn post(&mut self, path: &str, body: &Value) -> Result<Value, FollowError> {

@@ -28,26 +28,7 @@ pub(super) async fn handle(api: &Api, method: &Method, uri: &Uri) -> Response {
 
 async fn readyz(api: &Api, query: Option<&str>) -> Response {
     match status::readiness(api, &Params::parse(query.unwrap_or_default())).await {
-        Ok((code, lines)) => (code, without_reasons(&lines)).into_response(),
+        Ok((code, checks)) => (code, checks.without_reasons()).into_response(),
         Err(refused) => refused.into_response(),
-    }
-}
-
-/// Keeps the first word of each check, such as `[-]database`.
-fn without_reasons(lines: &[String]) -> String {
-    let mut checks = Vec::from_iter(lines.iter().filter_map(|line| line.split(' ').next()));
-    checks.dedup();
-    let result = |check: &str| if check.starts_with("[+]") { " ok\n" } else { " failed\n" };
-    checks.into_iter().flat_map(|check| [check, result(check)]).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn neither_names_nor_reasons_are_shown() {
-        let lines =
-            ["[+]node ok", "[-]database ann is fenced", "[-]database bob /a\n[-]bob", "[!]archive s3://b"];
-        let shown = super::without_reasons(&lines.map(String::from));
-        assert_eq!(shown, "[+]node ok\n[-]database failed\n[!]archive failed\n");
     }
 }

@@ -3,6 +3,7 @@
 use super::common::{Api, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::{Params, RQLITE_VERSION, body};
+use crate::health::readiness::{LEADER_CHECK, Readiness};
 use crate::health::responses::{Member, StoreStatus};
 use crate::health::survey::{PROBE_TIMEOUT, probe, relabel, survey, voter_change};
 use crate::sql::service::Service;
@@ -48,12 +49,12 @@ enum LeaderCheckError {
 /// `sync` or while it is stuck, since this request. Apps count only with `app`, as the node serves HTTP clients
 /// without them.
 pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
-    let (code, lines) = readiness(&api, &params).await?;
-    Ok((code, lines.join("\n") + "\n").into_response())
+    let (code, checks) = readiness(&api, &params).await?;
+    Ok((code, checks.with_reasons()).into_response())
 }
 
-/// The status of `/readyz`, and a line for each check.
-pub(super) async fn readiness(api: &Api, params: &Params) -> Result<(StatusCode, Vec<String>), Refused> {
+/// The status of `/readyz`, and its checks.
+pub(super) async fn readiness(api: &Api, params: &Params) -> Result<(StatusCode, Readiness), Refused> {
     let node = &api.node;
     let (sync, noleader) = (params.flag("sync"), params.flag("noleader"));
     let timeout = params.duration("timeout")?.unwrap_or(if sync { SYNC_TIMEOUT } else { PROBE_TIMEOUT });
@@ -76,58 +77,49 @@ pub(super) async fn readiness(api: &Api, params: &Params) -> Result<(StatusCode,
         Some(Err(why)) if sync => Some(Some(why.to_string())),
         _ => None,
     };
-    let mut lines = Vec::new();
-    let mut ok = true;
-    let mut line = |what: &str, fault: Option<String>| {
-        ok &= fault.is_none();
-        lines.push(match fault {
-            None => format!("[+]{what} ok"),
-            Some(why) => format!("[-]{what} {why}"),
-        });
-    };
+    let mut checks = Readiness::default();
     let faults = node.faults();
     let failing = |check| faults.iter().filter(move |fault| fault.cause.ready_check() == Some(check));
     let first = |check| failing(check).next().map(|fault| fault.why.clone());
-    line("node", first(ReadyCheck::Node));
+    checks.check("node", first(ReadyCheck::Node));
     if let Some(confirmed) = confirmed.filter(|_| !noleader) {
-        line("leader", confirmed.err().map(|error| error.to_string()));
+        checks.check(LEADER_CHECK, confirmed.err().map(|error| error.to_string()));
     }
     if let Some(behind) = behind {
-        line("sync", behind);
+        checks.check("sync", behind);
     }
     let not_member = node.not_member_reason().or_else(|| awaited_vote(node));
-    line("member", first(ReadyCheck::Member).or(not_member.filter(|_| !noleader)));
-    failing(ReadyCheck::Log).for_each(|fault| line("log", Some(fault.why.clone())));
-    line("store", first(ReadyCheck::Store));
-    failing(ReadyCheck::Restore).for_each(|fault| line("restore", Some(fault.why.clone())));
+    checks.check("member", first(ReadyCheck::Member).or(not_member.filter(|_| !noleader)));
+    failing(ReadyCheck::Log).for_each(|fault| checks.check("log", Some(fault.why.clone())));
+    checks.check("store", first(ReadyCheck::Store));
+    failing(ReadyCheck::Restore).for_each(|fault| checks.check("restore", Some(fault.why.clone())));
     for NodeFault { database, why, .. } in failing(ReadyCheck::Database) {
-        line(&format!("database {}", database.as_deref().unwrap_or_default()), Some(why.clone()));
+        checks.check_named("database", database.as_deref().unwrap_or_default(), Some(why.clone()));
     }
     if let Some(NodeFault { cause, why, .. }) = failing(ReadyCheck::Disk).next() {
         let state = if *cause == FaultCause::DiskStalled { "is stalled: " } else { "" };
-        line("disk", Some(format!("{state}{why}")));
+        checks.check("disk", Some(format!("{state}{why}")));
     }
     if params.flag("app") {
         let local = node.local_apps();
         if local.is_empty() {
-            line("app", Some("has not started".to_owned()));
+            checks.check("app", Some("has not started".to_owned()));
         }
         for app in local {
             // A one-off command says nothing about the app that clients reach.
             let is_ready = matches!(app.state, AppState::Running | AppState::Failing);
             let fault = (!is_ready).then(|| format!("is {}", app.state.as_str()));
-            line(&format!("app {}", apps::printable(&app.name)), fault);
+            checks.check_named("app", &apps::printable(&app.name), fault);
         }
     }
     // The node still serves, so an archive fault must not fail the check: a load balancer would remove every
     // node with the same fault.
     if let Some(archive) = node.archive().status() {
         let unverified = archive.complete_until.is_none().then(|| "is not verified yet".to_owned());
-        let fault = node.archive().fault().or(unverified);
-        lines.push(fault.map_or("[+]archive ok".to_owned(), |why| format!("[!]archive {why}")));
+        checks.tolerate("archive", node.archive().fault().or(unverified));
     }
-    let code = if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    Ok((code, lines))
+    let code = if checks.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    Ok((code, checks))
 }
 
 /// Why the other node of a pair can't stop yet. A rolling restart must wait for that.

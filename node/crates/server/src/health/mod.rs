@@ -8,6 +8,7 @@
 pub(crate) mod apps;
 pub(crate) mod headroom;
 pub mod monitor;
+pub mod readiness;
 pub mod responses;
 pub(crate) mod survey;
 #[cfg(test)]
