@@ -1,0 +1,102 @@
+//! The scenarios that are checked, and those that must have a counterexample.
+
+use super::*;
+
+fn scenario(defects: [Defect; NODES], restarts: bool, max_faults: u8, is_timed: bool) -> Scenario {
+    let policy = RestartPolicy { single: true, restarts, has_health: true };
+    let is_long = std::env::var_os("QUIRE_LONG").is_some_and(|value| !value.is_empty() && value != "0");
+    Scenario {
+        policy,
+        defects,
+        new_defect: Defect::None,
+        faults: &FAULTS,
+        max_faults: max_faults + u8::from(is_long),
+        is_timed,
+        has_sidecars: false,
+        has_ready_standbys: true,
+        has_pins: true,
+        has_rounds: true,
+        has_markers: true,
+    }
+}
+
+/// A release with this defect is deployed on all nodes, and the app is moved.
+fn deploy(new_defect: Defect) -> Scenario {
+    Scenario { new_defect, faults: &[Deploy], ..scenario([Defect::None; NODES], true, 1, true) }
+}
+
+fn check_differing_nodes(max_faults: u8) {
+    use Defect::{Crashes, RespondsWithErrors, WarmsUp};
+    for defects in [[RespondsWithErrors, Crashes, Defect::None], [WarmsUp; NODES]] {
+        assert_eq!(
+            Scenario { has_sidecars: true, ..scenario(defects, true, max_faults, true) }.check(),
+            None
+        );
+    }
+}
+
+#[test]
+fn an_app_serves_if_any_node_can() {
+    check_differing_nodes(0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_app_serves_again_after_any_fault() {
+    check_differing_nodes(1);
+}
+
+#[test]
+fn a_failed_move_returns_to_its_release() {
+    for defect in [Defect::Crashes, Defect::RespondsWithErrors, Defect::NeverHealthy] {
+        assert_eq!(deploy(defect).check(), None);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn one_instance_is_active_and_hooks_are_paired_in_any_order_of_events() {
+    use Defect::{Files, Freezes, Hook, NeverHealthy};
+    assert_eq!(scenario([Defect::None; NODES], true, 2, false).check(), None);
+    assert_eq!(
+        Scenario { has_sidecars: true, ..scenario([Defect::None; NODES], true, 2, false) }.check(),
+        None
+    );
+    assert_eq!(scenario([Defect::None, Hook, NeverHealthy], false, 1, false).check(), None);
+    assert_eq!(scenario([Defect::None, Files, Freezes], false, 1, false).check(), None);
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_app_that_is_broken_everywhere_comes_to_rest() {
+    for defect in
+        [Defect::Hook, Defect::Crashes, Defect::Freezes, Defect::NeverHealthy, Defect::RespondsWithErrors]
+    {
+        for restarts in [false, true] {
+            assert_eq!(scenario([defect; NODES], restarts, u8::from(!restarts), true).check(), None);
+        }
+    }
+}
+
+/// Regression: it went from node to node for ever.
+#[test]
+fn an_app_without_a_health_check_that_starts_nowhere_comes_to_rest() {
+    let mut crashing = scenario([Defect::Crashes; NODES], false, 0, true);
+    crashing.policy.has_health = false;
+    assert_eq!(crashing.check(), None);
+}
+
+#[test]
+fn removed_safeguards_have_counterexamples() {
+    let without_markers = Scenario { has_markers: false, ..scenario([Defect::None; NODES], true, 1, false) };
+    assert_eq!(without_markers.check(), Some("hooks alternate"));
+    let without_rounds = Scenario { has_rounds: false, ..scenario([Defect::Crashes; NODES], false, 0, true) };
+    assert_eq!(without_rounds.check(), Some("moves are bounded"));
+    let one_broken = scenario([Defect::RespondsWithErrors, Defect::None, Defect::None], true, 0, true);
+    assert_eq!(
+        Scenario { has_ready_standbys: false, ..one_broken }.check(),
+        Some("the app serves if it can")
+    );
+    let without_pins = Scenario { has_pins: false, ..deploy(Defect::RespondsWithErrors) };
+    assert_eq!(without_pins.check(), Some("the app serves if it can"));
+}

@@ -1,0 +1,42 @@
+use super::*;
+
+/// The effects of these events on a command whose app has passed a probe.
+fn after(policy: RestartPolicy, events: &[AppEvent]) -> (AppMachine, Vec<AppEffect>) {
+    let mut machine = AppMachine::start(policy, false).0;
+    machine.step(AppEvent::Granted);
+    while machine.phase() != AppPhase::Healthy {
+        machine.step(AppEvent::Finished { is_ok: true });
+    }
+    let effects = events.iter().flat_map(|event| machine.step(*event)).collect();
+    (machine, effects)
+}
+
+fn exit_0(is_server: bool) -> AppEvent {
+    AppEvent::Exited(AppExit::Ended { is_success: true, is_looping: false, is_server, has_sidecars: false })
+}
+
+/// Regression: PocketBase exits with 0 if a migration fails, and its record was deleted.
+#[test]
+fn a_server_that_exits_with_0_is_missed() {
+    let ending = |has_health, is_server| {
+        after(RestartPolicy { single: true, restarts: true, has_health }, &[exit_0(is_server)]).0.ending()
+    };
+    assert_eq!(ending(false, false), Some(Ending::Retired));
+    assert_eq!(ending(false, true), Some(Ending::Stopped));
+    assert_eq!(ending(true, true), None);
+}
+
+/// Regression: it was restarted beside ready standbys, or ended its command, and with it the node.
+#[test]
+fn an_unresponsive_app_moves_if_it_can_and_is_restarted_otherwise() {
+    let is_restarted = |single, has_standby| {
+        let observed = AppEvent::Observed(AppObservation { has_standby, ..AppObservation::default() });
+        let policy = RestartPolicy { single, restarts: single, has_health: true };
+        let events = [observed, AppEvent::Unresponsive, exit_0(true), AppEvent::Finished { is_ok: true }];
+        after(policy, &events).1.contains(&AppEffect::AwaitRestart)
+    };
+    assert_eq!(
+        [is_restarted(true, true), is_restarted(true, false), is_restarted(false, false)],
+        [false, true, true]
+    );
+}
