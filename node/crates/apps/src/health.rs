@@ -1,14 +1,18 @@
-//! Judges the probes of `--health` during one run of an app.
+//! Judges the [probes](crate::probe) of one run of an app.
 //!
 //! A start lasts until its first pass, or [`START_TIMEOUT`]. Meanwhile no response and the statuses 502 to 504 mean that the
-//! app is starting. Any other status is an error, and three in a row fail the start, however it came about.
+//! app is starting. Any other status is an error, and so is another program at the app's address. Three in a row fail the
+//! start, however it came about.
 
+use crate::probe::{AppProbe, HealthFailure, PROBE_TIMEOUT};
 use std::time::Duration;
 
 /// The delay between two probes.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// A probe without a response after this long has failed.
-pub const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same while the app doesn't listen yet.
+const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
+/// No start passes sooner. Another program may respond at the app's address, while the app is about to fail for that reason.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// Failed probes are reported after this long, so that a single slow response isn't.
 const REPORT_AFTER: Duration = Duration::from_secs(8);
 /// They count as a crash after this long.
@@ -22,9 +26,15 @@ const MAX_START_ERRORS: u32 = 3;
 pub const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// What the probes so far say about the app.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ProbeVerdict {
-    /// Nothing is wrong yet.
+    /// The app responds, but has run for only a moment.
+    Settling,
+    /// It responds, but has yet to open one of its ports.
+    AwaitsPorts,
+    /// It works.
+    Passed,
+    /// It has failed the probe, but nothing is wrong yet.
     Tolerated,
     /// The status shows the failure.
     Failing,
@@ -37,37 +47,41 @@ pub enum ProbeVerdict {
 /// The probes of one run. Times are the app's uptime.
 #[derive(Debug, Default)]
 pub struct ProbeHistory {
+    /// `None` during the start.
     last_pass: Option<Duration>,
     last_probe: Duration,
     /// How long the app has failed since its last pass, without an excuse.
     failed_for: Duration,
-    /// How many probes in a row have got a status that doesn't mean "starting".
+    /// How many probes of the start have got an error in a row.
     errors: u32,
+    /// The status of the last health check that has passed, and whether any had a 2xx.
+    last_status: Option<u16>,
+    has_succeeded: bool,
 }
 
 impl ProbeHistory {
-    /// Records a probe that the app has passed.
-    pub fn pass(&mut self, uptime: Duration) {
-        *self = ProbeHistory { last_pass: Some(uptime), last_probe: uptime, ..ProbeHistory::default() };
+    /// Records a probe.
+    pub fn record(&mut self, probe: &AppProbe) -> ProbeVerdict {
+        // A longer gap means that the machine was paused.
+        let gap = probe.uptime.saturating_sub(self.last_probe).min(PROBE_INTERVAL + PROBE_TIMEOUT);
+        self.last_probe = probe.uptime;
+        match (probe.outcome(), self.last_pass) {
+            (Ok(status), _) => self.pass(probe, status),
+            (Err(failure), None) => self.fail_start(probe, &failure),
+            (Err(_), Some(last_pass)) => self.fail(probe, gap, last_pass),
+        }
     }
 
-    /// Records a failed probe, with its status if it has got a response. It `is_excused` if a restart can't help, as the
-    /// app's database is unavailable.
-    pub fn fail(&mut self, uptime: Duration, status: Option<u16>, is_excused: bool) -> ProbeVerdict {
-        let gap = uptime.saturating_sub(self.last_probe);
-        self.last_probe = uptime;
-        let Some(last_pass) = self.last_pass else { return self.judge_start(uptime, status, is_excused) };
-        if !is_excused {
-            // A longer gap means that the machine was paused.
-            self.failed_for += gap.min(PROBE_INTERVAL + PROBE_TIMEOUT);
-            if self.failed_for >= RESTART_AFTER {
-                return ProbeVerdict::Unresponsive;
-            }
+    /// The delay after this probe, which was recorded last; `None` if another one could find nothing.
+    pub fn next_delay(&self, probe: &AppProbe) -> Option<Duration> {
+        let is_starting = self.last_pass.is_none();
+        match probe.outcome() {
+            Err(HealthFailure::Closed(_)) if is_starting => Some(CONNECT_INTERVAL),
+            Ok(_) if is_starting && probe.uptime < SETTLE_TIME => Some(SETTLE_TIME - probe.uptime),
+            // Without `--health`, a probe still finds another program at a strict address.
+            Ok(None) if !is_starting && probe.addresses.iter().all(|address| !address.is_strict) => None,
+            _ => Some(PROBE_INTERVAL),
         }
-        if uptime.saturating_sub(last_pass) >= REPORT_AFTER {
-            return ProbeVerdict::Failing;
-        }
-        ProbeVerdict::Tolerated
     }
 
     /// Whether the last probe of a start has got an error.
@@ -75,14 +89,51 @@ impl ProbeHistory {
         self.errors > 0
     }
 
-    fn judge_start(&mut self, uptime: Duration, status: Option<u16>, is_excused: bool) -> ProbeVerdict {
-        // A web server sends these while the app behind it starts.
-        let is_starting = matches!(status, None | Some(502..=504));
-        self.errors = if is_starting { 0 } else { self.errors.saturating_add(1) };
-        if self.errors >= MAX_START_ERRORS {
-            return if is_excused { ProbeVerdict::Failing } else { ProbeVerdict::Broken };
+    /// The last status, if the app has passed only with redirects or client errors. Those may come before any of its code.
+    pub fn inconclusive_status(&self) -> Option<u16> {
+        if self.has_succeeded { None } else { self.last_status }
+    }
+
+    fn pass(&mut self, probe: &AppProbe, status: Option<u16>) -> ProbeVerdict {
+        (self.errors, self.failed_for, self.last_status) = (0, Duration::ZERO, status);
+        self.has_succeeded |= matches!(status, Some(200..300));
+        if self.last_pass.is_none() {
+            if probe.uptime < SETTLE_TIME {
+                return ProbeVerdict::Settling;
+            }
+            if !probe.are_ports_open() {
+                return ProbeVerdict::AwaitsPorts;
+            }
         }
-        if uptime >= START_TIMEOUT {
+        self.last_pass = Some(probe.uptime);
+        ProbeVerdict::Passed
+    }
+
+    fn fail_start(&mut self, probe: &AppProbe, failure: &HealthFailure) -> ProbeVerdict {
+        let is_error = match failure {
+            // A web server sends these while the app behind it starts.
+            HealthFailure::Status(502..=504) => false,
+            HealthFailure::Closed(_) | HealthFailure::NoResponse(_) | HealthFailure::Withheld => false,
+            HealthFailure::Status(_) | HealthFailure::AddressTaken(_) => true,
+        };
+        self.errors = if is_error { self.errors.saturating_add(1) } else { 0 };
+        if self.errors >= MAX_START_ERRORS {
+            return if probe.waits.is_excuse() { ProbeVerdict::Failing } else { ProbeVerdict::Broken };
+        }
+        if probe.uptime >= START_TIMEOUT {
+            return ProbeVerdict::Failing;
+        }
+        ProbeVerdict::Tolerated
+    }
+
+    fn fail(&mut self, probe: &AppProbe, gap: Duration, last_pass: Duration) -> ProbeVerdict {
+        if !probe.waits.is_excuse() {
+            self.failed_for += gap;
+            if self.failed_for >= RESTART_AFTER {
+                return ProbeVerdict::Unresponsive;
+            }
+        }
+        if probe.uptime.saturating_sub(last_pass) >= REPORT_AFTER {
             return ProbeVerdict::Failing;
         }
         ProbeVerdict::Tolerated
@@ -91,13 +142,30 @@ impl ProbeHistory {
 
 #[cfg(test)]
 mod tests {
-    use super::ProbeVerdict::{Broken, Failing, Tolerated, Unresponsive};
+    use super::ProbeVerdict::{AwaitsPorts, Broken, Failing, Passed, Settling, Tolerated, Unresponsive};
     use super::*;
+    use crate::probe::{AddressCheck, AddressOwner};
 
-    /// The seconds at which the verdict changes, if a probe gets 503 every two seconds.
-    fn changes(history: &mut ProbeHistory, from: u64, to: u64, is_excused: bool) -> Vec<(u64, ProbeVerdict)> {
-        let probe = |at| (at, history.fail(Duration::from_secs(at), Some(503), is_excused));
-        let mut verdicts: Vec<_> = (from..to).step_by(2).map(probe).collect();
+    const OK: Result<Option<u16>, HealthFailure> = Ok(Some(200));
+    const SILENCE: HealthFailure = HealthFailure::NoResponse(String::new());
+    const UNAVAILABLE: HealthFailure = HealthFailure::Status(503);
+    const ERROR: HealthFailure = HealthFailure::Status(500);
+
+    fn failed(at: u64, failure: HealthFailure, is_excused: bool) -> AppProbe {
+        let mut probe = AppProbe::at(at, Err(failure));
+        probe.waits.lacks_leader = is_excused;
+        probe
+    }
+
+    /// The seconds at which the verdict changes, if a probe fails so every two seconds.
+    fn changes(
+        history: &mut ProbeHistory,
+        seconds: std::ops::Range<u64>,
+        failure: HealthFailure,
+        is_excused: bool,
+    ) -> Vec<(u64, ProbeVerdict)> {
+        let probe = |at| (at, history.record(&failed(at, failure.clone(), is_excused)));
+        let mut verdicts: Vec<_> = seconds.step_by(2).map(probe).collect();
         verdicts.dedup_by_key(|(_, verdict)| *verdict);
         verdicts
     }
@@ -105,32 +173,49 @@ mod tests {
     #[test]
     fn a_slow_start_is_reported_but_never_killed() {
         let mut history = ProbeHistory::default();
-        assert_eq!(changes(&mut history, 0, 6000, false), [(0, Tolerated), (300, Failing)]);
-        history.pass(Duration::from_secs(6000));
+        assert_eq!(changes(&mut history, 0..6000, UNAVAILABLE, false), [(0, Tolerated), (300, Failing)]);
+        assert_eq!(history.record(&AppProbe::at(6000, OK)), Passed);
         let expected = [(6002, Tolerated), (6008, Failing), (6030, Unresponsive)];
-        assert_eq!(changes(&mut history, 6002, 6100, false), expected);
+        assert_eq!(changes(&mut history, 6002..6100, UNAVAILABLE, false), expected);
     }
 
     #[test]
     fn only_consecutive_errors_fail_a_start() {
         let mut history = ProbeHistory::default();
-        for starting in [None, Some(502), Some(503), Some(504)] {
-            for status in [Some(500), Some(500), starting, starting, starting] {
-                assert_eq!(history.fail(Duration::ZERO, status, false), Tolerated);
-            }
+        for starting in [SILENCE, HealthFailure::Status(502), UNAVAILABLE, HealthFailure::Status(504)] {
+            assert_eq!(changes(&mut history, 0..4, ERROR, false), [(0, Tolerated)]);
+            assert_eq!(changes(&mut history, 0..6, starting, false), [(0, Tolerated)]);
         }
-        let verdicts = [500, 400, 500].map(|status| history.fail(Duration::ZERO, Some(status), false));
+        let errors = [ERROR, HealthFailure::Status(400), ERROR];
+        let verdicts = errors.map(|error| history.record(&failed(0, error, false)));
         assert_eq!(verdicts, [Tolerated, Tolerated, Broken]);
-        assert_eq!(history.fail(Duration::ZERO, Some(500), true), Failing);
+        assert_eq!(history.record(&failed(0, ERROR, true)), Failing);
     }
 
     #[test]
     fn outages_of_the_database_and_pauses_of_the_machine_do_not_count() {
         let mut history = ProbeHistory::default();
-        history.pass(Duration::ZERO);
-        assert_eq!(changes(&mut history, 2, 600, true), [(2, Tolerated), (8, Failing)]);
-        assert_eq!(changes(&mut history, 600, 700, false), [(600, Failing), (628, Unresponsive)]);
-        history.pass(Duration::from_secs(700));
-        assert_eq!(history.fail(Duration::from_secs(4000), None, false), Failing);
+        history.record(&AppProbe::at(4, OK));
+        assert_eq!(changes(&mut history, 6..600, UNAVAILABLE, true), [(6, Tolerated), (12, Failing)]);
+        assert_eq!(
+            changes(&mut history, 600..700, UNAVAILABLE, false),
+            [(600, Failing), (628, Unresponsive)]
+        );
+        history.record(&AppProbe::at(700, OK));
+        assert_eq!(history.record(&failed(4000, SILENCE, false)), Failing);
+    }
+
+    #[test]
+    fn a_start_passes_only_once_the_app_itself_listens_at_its_strict_addresses() {
+        let mut history = ProbeHistory::default();
+        let mut record = |at, is_strict, owner| {
+            let addresses = vec![AddressCheck { is_strict, owner }];
+            history.record(&AppProbe { addresses, ..AppProbe::at(at, OK) })
+        };
+        let other = || AddressOwner::Other("nginx".into());
+        assert_eq!(record(1, true, AddressOwner::App), Settling);
+        assert_eq!(record(3, true, AddressOwner::Nobody), AwaitsPorts);
+        assert_eq!([5, 7, 9].map(|at| record(at, true, other())), [Tolerated, Tolerated, Broken]);
+        assert_eq!(record(11, false, other()), Passed);
     }
 }

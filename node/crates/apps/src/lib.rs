@@ -4,7 +4,7 @@
 //! | module | what it decides |
 //! |---|---|
 //! | [`machine`] | when `quire run` starts, restarts, hands over and stops its app |
-//! | [`health`] | what the probes of one run say about the app |
+//! | [`probe`], [`health`] | what one probe, and all those of one run, say about the app |
 //! | [`release`] | which release a start uses |
 //! | [`heartbeat`] | when an app's workers and jobs may run |
 //! | [`claim`] | which node runs a single-instance app |
@@ -18,6 +18,7 @@ pub mod health;
 pub mod heartbeat;
 pub mod machine;
 mod phase;
+pub mod probe;
 pub mod record;
 pub mod release;
 mod released;

@@ -19,9 +19,9 @@
 //! - An app ends up serving if any node can serve it.
 //! - An app that fails on every node comes to rest, and so does a move.
 //!
-//! **Starts.** A start *fails* if the app exits before its first pass, or is [`AppEvent::Broken`]. The app then goes to a ready
-//! standby, which this node isn't until the app passes here or there is a reason to retry. Without one, it keeps running or is
-//! restarted. During a move, the leader sees the same failure, and names the origin as that standby.
+//! **Starts.** A start *fails* if the app exits before its first pass, or is [`ProbeVerdict::Broken`]. The app then goes to a
+//! ready standby, which this node isn't until the app passes here or there is a reason to retry. Without one, it keeps running or
+//! is restarted. During a move, the leader sees the same failure, and names the origin as that standby.
 //!
 //! **Restarts.** A restart takes a new claim, which waits for the sidecars, and ensures that all transactions of the last
 //! start are decided. If there are sidecars, it keeps the claim instead, and goes from the exit to `Restarting` and
@@ -35,13 +35,21 @@ mod effect;
 mod event;
 #[cfg(test)]
 mod model;
+mod observation;
 #[cfg(test)]
 mod tests;
 
-pub use effect::AppEffect;
-pub use event::{AppDestination, AppEvent, AppExit, AppObservation};
+pub use effect::{AppEffect, StartOutcome};
+pub use event::{AppEvent, AppExit, SpawnedApp};
+pub use observation::{AppDestination, AppObservation};
 
-use crate::{AppPhase, Ending, Whereabouts};
+use crate::health::ProbeVerdict;
+use crate::{AppPhase, CRASH_LOOP_FAILURES, Ending, Whereabouts};
+use std::time::Duration;
+
+/// Outside a move, an app gets requests after this long even if it isn't healthy, as some of its pages may work.
+/// That leaves a slow app the time for three errors, and is less than the proxy holds a request.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The flags that decide what follows a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -63,6 +71,23 @@ enum Next {
     End(Ending),
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Hook {
+    OnActive,
+    OnStandby,
+}
+
+/// The app's process, from its spawn to its exit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct Process {
+    /// The verdict of the start's last probe.
+    verdict: Option<ProbeVerdict>,
+    /// Whether the start has outlasted [`HOLD_TIMEOUT`].
+    is_hold_over: bool,
+    /// Whether it is being stopped because it fails its probes.
+    is_given_up: bool,
+}
+
 /// The state of one command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct AppMachine {
@@ -73,11 +98,14 @@ pub struct AppMachine {
     has_claim: bool,
     /// Whether a restart is under way for which the files and the sidecars keep the claim.
     keeps_claim: bool,
-    /// Whether the app is being stopped because it fails its probes.
-    is_unresponsive: bool,
-    /// Whether the current run has passed a probe.
-    has_passed: bool,
+    process: Option<Process>,
+    /// The hook whose failure still matters.
+    failed_hook: Option<Hook>,
     has_failed_to_start: bool,
+    /// Whether the last start has responded with errors.
+    had_start_errors: bool,
+    /// How many deploys there had been at the last start or retry.
+    deploys: u64,
     defers: bool,
     has_standby: bool,
     has_ready_standby: bool,
@@ -93,9 +121,11 @@ impl AppMachine {
             next: None,
             has_claim: false,
             keeps_claim: false,
-            is_unresponsive: false,
-            has_passed: false,
+            process: None,
+            failed_hook: None,
             has_failed_to_start: false,
+            had_start_errors: false,
+            deploys: 0,
             defers: false,
             has_standby: false,
             has_ready_standby: false,
@@ -110,9 +140,52 @@ impl AppMachine {
         self.phase
     }
 
-    /// Whether the app has passed a probe since it was last spawned.
-    pub fn has_passed(&self) -> bool {
-        self.has_passed
+    /// Whether the proxy connects new clients to the app on this machine. Otherwise they wait.
+    pub fn admits_requests(&self) -> bool {
+        // Whatever responds before the spawn isn't this app.
+        let Some(process) = self.process else { return false };
+        if !self.phase.serves() {
+            return false;
+        }
+        if !self.policy.has_health || self.responds() {
+            return true;
+        }
+        // A move can still go back.
+        if self.is_target {
+            return false;
+        }
+        // A failed start that keeps running has no standby to go to.
+        process.verdict == Some(ProbeVerdict::Broken) || process.is_hold_over
+    }
+
+    /// Whether workers may begin. They don't wait for the app's other ports, which may be their own.
+    pub fn admits_workers(&self) -> bool {
+        matches!(self.verdict(), Some(ProbeVerdict::AwaitsPorts | ProbeVerdict::Passed))
+    }
+
+    /// See [`RunReport::responds`](crate::RunReport::responds).
+    pub fn responds(&self) -> bool {
+        use ProbeVerdict::{AwaitsPorts, Passed, Settling};
+        self.policy.has_health && matches!(self.verdict(), Some(Settling | AwaitsPorts | Passed))
+    }
+
+    /// The app's uptime at which [`AppEvent::DeadlinePassed`] is due.
+    pub fn next_deadline(&self) -> Option<Duration> {
+        let process = self.process?;
+        if self.phase != AppPhase::Starting || process.is_hold_over {
+            return None;
+        }
+        Some(HOLD_TIMEOUT)
+    }
+
+    /// Whether the last failure of a hook still matters.
+    pub fn has_failed_hook(&self) -> bool {
+        self.failed_hook.is_some()
+    }
+
+    /// See [`RunReport::had_start_errors`](crate::RunReport::had_start_errors).
+    pub fn had_start_errors(&self) -> bool {
+        self.had_start_errors
     }
 
     /// Whether the last start that was decided here has failed, so that this node is no ready standby.
@@ -136,18 +209,26 @@ impl AppMachine {
                 self.has_claim = true;
                 self.enter(AppPhase::Activating, AppEffect::Activate)
             }
-            (AppEvent::Evicted, _) if self.has_claim => {
-                self.has_claim = false;
-                self.leave(Next::StandBy, false)
+            (AppEvent::ClaimLost, _) if self.process.is_some() => {
+                [vec![AppEffect::Kill], self.evict()].concat()
             }
+            (AppEvent::ClaimLost | AppEvent::Evicted, _) => self.evict(),
             (AppEvent::Finished { is_ok }, _) => self.finish(is_ok),
-            (AppEvent::Broken, Starting) => {
-                self.has_failed_to_start = true;
-                // A move may give the app more time.
-                let can_leave = self.has_ready_standby && !self.is_target;
-                if can_leave { self.give_up() } else { Vec::new() }
+            (AppEvent::Spawned(spawned), Starting) => {
+                self.process = Some(Process::default());
+                (self.deploys, self.had_start_errors) = (spawned.deploys, false);
+                Vec::new()
             }
-            (AppEvent::Unresponsive, Healthy) if !self.stays_put() => self.give_up(),
+            (AppEvent::Probed { verdict, has_errors }, Starting) => self.probe_start(verdict, has_errors),
+            (AppEvent::Probed { verdict: ProbeVerdict::Unresponsive, .. }, Healthy) if !self.stays_put() => {
+                self.give_up()
+            }
+            (AppEvent::DeadlinePassed, Starting) => {
+                if let Some(process) = &mut self.process {
+                    process.is_hold_over = true;
+                }
+                Vec::new()
+            }
             (AppEvent::Exited(exit), Starting | Healthy | Draining | Stopping) => self.exit(exit),
             // A repeated signal is impatient.
             (AppEvent::Stop(_), HandingOver | Closing) => {
@@ -160,19 +241,61 @@ impl AppMachine {
                 self.has_claim &= ending != Ending::Failed;
                 self.leave(Next::End(ending), ending == Ending::Stopped && self.ending().is_none())
             }
-            (AppEvent::Observed(observation), _) => self.observe(observation),
-            (AppEvent::Retry, phase) if phase.stands_by() => {
-                self.has_failed_to_start = false;
+            (AppEvent::Observed(observation), _) => {
+                [self.observe(observation), self.review_failure(observation)].concat()
+            }
+            (AppEvent::RoundOver, phase) => {
+                // The next takeover tries `--on-active` again.
+                if phase.stands_by() && self.failed_hook == Some(Hook::OnActive) {
+                    self.failed_hook = None;
+                }
                 self.end_round()
             }
-            (AppEvent::RoundOver, _) => self.end_round(),
+            _ => Vec::new(),
+        }
+    }
+
+    fn verdict(&self) -> Option<ProbeVerdict> {
+        self.process?.verdict
+    }
+
+    fn is_given_up(&self) -> bool {
+        self.process.is_some_and(|process| process.is_given_up)
+    }
+
+    fn evict(&mut self) -> Vec<AppEffect> {
+        if !std::mem::take(&mut self.has_claim) {
+            return Vec::new();
+        }
+        self.leave(Next::StandBy, false)
+    }
+
+    fn probe_start(&mut self, verdict: ProbeVerdict, has_errors: bool) -> Vec<AppEffect> {
+        let Some(process) = &mut self.process else { return Vec::new() };
+        process.verdict = Some(verdict);
+        self.had_start_errors |= has_errors;
+        match verdict {
+            ProbeVerdict::Passed => {
+                // That disproves a failed start, but not a later failure.
+                if self.has_failed_to_start {
+                    (self.has_failed_to_start, self.defers) = (false, false);
+                }
+                self.enter(AppPhase::Healthy, AppEffect::RecordPass)
+            }
+            ProbeVerdict::Broken => {
+                self.has_failed_to_start = true;
+                // A move may give the app more time.
+                let can_leave = self.has_ready_standby && !self.is_target;
+                if can_leave { self.give_up() } else { Vec::new() }
+            }
             _ => Vec::new(),
         }
     }
 
     fn observe(&mut self, observation: AppObservation) -> Vec<AppEffect> {
         use AppPhase::{Closing, Deferring, HandingOver, Standby, Starting};
-        let AppObservation { holder, is_vacant, destination, has_standby, has_ready_standby } = observation;
+        let AppObservation { holder, is_vacant, destination, has_standby, has_ready_standby, .. } =
+            observation;
         self.has_standby = has_standby;
         self.has_ready_standby = has_ready_standby && self.policy.single;
         self.is_target = destination == AppDestination::Here;
@@ -184,13 +307,32 @@ impl AppMachine {
             }
             Deferring if is_vacant || self.is_target => self.enter(Standby, AppEffect::RequestClaim),
             HandingOver if is_elsewhere => self.enter(Closing, AppEffect::Close),
-            phase if must_leave && self.has_claim && !self.is_unresponsive => {
+            phase if must_leave && self.has_claim && !self.is_given_up() => {
                 // The move has timed out. One that is cancelled says nothing about this node.
                 self.has_failed_to_start |= phase == Starting && destination == AppDestination::Back;
                 self.leave(Next::StandBy, true)
             }
             _ => Vec::new(),
         }
+    }
+
+    /// On a standby: ends a failed start and a pin, if a deploy or the app's start elsewhere has outdated them.
+    fn review_failure(&mut self, observation: AppObservation) -> Vec<AppEffect> {
+        let mut effects = Vec::new();
+        if !self.phase.stands_by() {
+            return effects;
+        }
+        let is_redeployed = observation.deploys != self.deploys;
+        // The app has passed elsewhere after errors, so they are just how it starts.
+        let was_warming_up = self.had_start_errors && observation.had_errors_elsewhere;
+        if is_redeployed || was_warming_up {
+            (self.deploys, self.has_failed_to_start) = (observation.deploys, false);
+            effects = self.end_round();
+        }
+        if observation.has_passed_elsewhere {
+            effects.push(AppEffect::ReviewPin);
+        }
+        effects
     }
 
     fn end_round(&mut self) -> Vec<AppEffect> {
@@ -200,7 +342,9 @@ impl AppMachine {
 
     /// Stops an app that fails its probes.
     fn give_up(&mut self) -> Vec<AppEffect> {
-        self.is_unresponsive = true;
+        if let Some(process) = &mut self.process {
+            process.is_given_up = true;
+        }
         self.enter(AppPhase::Stopping, AppEffect::Terminate)
     }
 
@@ -249,26 +393,22 @@ impl AppMachine {
     }
 
     fn finish(&mut self, is_ok: bool) -> Vec<AppEffect> {
+        self.record_hook(is_ok);
         match self.phase {
             AppPhase::Activating if self.next.is_some() => self.deactivate(),
             AppPhase::Activating if is_ok || self.stays_put() => {
                 self.enter(AppPhase::Preparing, AppEffect::Prepare)
             }
-            AppPhase::Activating => [self.fail(Next::Offer, true), self.deactivate()].concat(),
+            AppPhase::Activating => {
+                [self.fail(StartOutcome::NotSpawned, Next::Offer, true), self.deactivate()].concat()
+            }
             AppPhase::Preparing if is_ok => {
-                (self.keeps_claim, self.has_passed) = (false, false);
+                self.keeps_claim = false;
                 self.enter(AppPhase::Starting, AppEffect::Spawn)
             }
             AppPhase::Preparing => {
-                [self.fail(Next::Offer, self.policy.has_health), self.leave(Next::Offer, false)].concat()
-            }
-            AppPhase::Starting => {
-                // That disproves a failed start, but not a later failure.
-                if self.has_failed_to_start {
-                    (self.has_failed_to_start, self.defers) = (false, false);
-                }
-                (self.phase, self.has_passed) = (AppPhase::Healthy, true);
-                Vec::new()
+                let failed = self.fail(StartOutcome::NotSpawned, Next::Offer, self.policy.has_health);
+                [failed, self.leave(Next::Offer, false)].concat()
             }
             AppPhase::Draining => self.enter(AppPhase::Stopping, AppEffect::Terminate),
             AppPhase::Flushing if self.next == Some(Next::Restart) => {
@@ -290,23 +430,43 @@ impl AppMachine {
         }
     }
 
+    /// Keeps track of the hook that has just ended, if any.
+    fn record_hook(&mut self, is_ok: bool) {
+        self.failed_hook = match (self.phase, is_ok) {
+            (AppPhase::Activating, false) => Some(Hook::OnActive),
+            (AppPhase::Deactivating, false) => Some(Hook::OnStandby),
+            (AppPhase::Activating, true) => None,
+            // A failure of `--on-active` stays, as it would fail the next takeover.
+            (AppPhase::Deactivating, true) if self.failed_hook == Some(Hook::OnStandby) => None,
+            _ => self.failed_hook,
+        };
+    }
+
     fn exit(&mut self, exit: AppExit) -> Vec<AppEffect> {
         let has_health = self.policy.has_health;
-        let is_unresponsive = std::mem::take(&mut self.is_unresponsive);
+        let Process { verdict, is_given_up, .. } = self.process.take().unwrap_or_default();
+        let has_passed = verdict == Some(ProbeVerdict::Passed);
+        let failure = if has_passed { StartOutcome::Crash } else { StartOutcome::FailedStart };
         let mut effects = Vec::new();
+        // Nobody has stopped the command, so this may be a crash.
+        if self.ending().is_none() && matches!(exit, AppExit::Ended { is_success: true, is_server: true, .. })
+        {
+            effects.push(AppEffect::MarkRequired);
+        }
         match (self.next, exit) {
             (Some(Next::End(_)), _) => {}
             (_, AppExit::Stopped(ending)) => self.next = Some(Next::End(ending)),
-            (Some(_), _) => effects.push(AppEffect::RecordExit { failed: is_unresponsive }),
+            (Some(_), _) if is_given_up => effects.push(AppEffect::RecordExit(failure)),
+            (Some(_), _) => effects.push(AppEffect::RecordExit(StartOutcome::Stopped)),
             // Some servers exit with 0 after an error.
             (None, AppExit::Ended { is_success: true, is_server, .. }) if !has_health => {
                 self.next = Some(Next::End(if is_server { Ending::Stopped } else { Ending::Retired }));
             }
-            (None, AppExit::Ended { is_looping, has_sidecars, .. }) => {
-                self.has_failed_to_start = !self.has_passed;
-                let next = self.after_failure(is_unresponsive, is_looping);
+            (None, AppExit::Ended { recent_failures, has_sidecars, .. }) => {
+                self.has_failed_to_start = !has_passed;
+                let next = self.after_failure(is_given_up, recent_failures + 1 >= CRASH_LOOP_FAILURES);
                 let defers = next == Next::Offer && (has_health || self.has_failed_to_start);
-                effects = self.fail(next, defers);
+                effects.extend(self.fail(failure, next, defers));
                 if next == Next::Restart && has_sidecars {
                     self.keeps_claim = true;
                     effects.extend(self.enter(AppPhase::Restarting, AppEffect::AwaitRestart));
@@ -337,10 +497,14 @@ impl AppMachine {
         Next::Offer
     }
 
-    fn fail(&mut self, next: Next, defers: bool) -> Vec<AppEffect> {
+    fn fail(&mut self, outcome: StartOutcome, next: Next, defers: bool) -> Vec<AppEffect> {
         self.next = Some(next);
-        let round = (defers && !std::mem::replace(&mut self.defers, true)).then_some(AppEffect::StartRound);
-        [AppEffect::RecordExit { failed: true }].into_iter().chain(round).collect()
+        let mut effects = vec![AppEffect::RecordExit(outcome)];
+        if defers && !self.defers {
+            self.defers = true;
+            effects.push(AppEffect::StartRound);
+        }
+        effects
     }
 
     fn deactivate(&mut self) -> Vec<AppEffect> {

@@ -1,5 +1,18 @@
 //! What the machine asks for.
 
+/// How a start has ended. All but the first count towards a crash loop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum StartOutcome {
+    /// Quire has stopped the app, which wasn't at fault.
+    Stopped,
+    /// The app wasn't spawned, as `--on-active` or the preparation has failed.
+    NotSpawned,
+    /// It has failed before its first pass.
+    FailedStart,
+    /// It has failed later.
+    Crash,
+}
+
 /// An output of [`AppMachine`](super::AppMachine).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AppEffect {
@@ -17,20 +30,25 @@ pub enum AppEffect {
     Resume,
     /// Start the app. Task: probe it.
     Spawn,
+    /// Remember that this start has passed.
+    RecordPass,
     /// Task: wait for the app's requests.
     Drain,
     /// Send SIGTERM, and later SIGKILL. Cancels the task.
     Terminate,
+    /// Have the app killed before the claim expires, however long it may otherwise take to stop.
+    Kill,
     /// Task: wait for the sidecars, and make the files a standby's again.
     Flush {
         /// Whether their last changes can still be committed.
         has_claim: bool,
     },
     /// Report the end of this start.
-    RecordExit {
-        /// Whether it counts towards a crash loop.
-        failed: bool,
-    },
+    RecordExit(StartOutcome),
+    /// Report that the app is missed even if all its commands are stopped.
+    MarkRequired,
+    /// End the pin, if the start that has passed elsewhere [allows that](crate::release::PinnedRelease::is_ended_by).
+    ReviewPin,
     /// Task: the backoff before a restart on this node.
     AwaitRestart,
     /// Task: the backoff in which other nodes can take the claim.

@@ -1,6 +1,8 @@
 //! What the machine is told.
 
-use crate::{Ending, Whereabouts};
+use super::AppObservation;
+use crate::Ending;
+use crate::health::ProbeVerdict;
 
 /// How the app's process has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -9,8 +11,8 @@ pub enum AppExit {
     Ended {
         /// Whether its status is 0.
         is_success: bool,
-        /// Whether a failure would complete a crash loop.
-        is_looping: bool,
+        /// See [`RunReport::recent_failures`](crate::RunReport::recent_failures). This exit isn't among them.
+        recent_failures: usize,
         /// Whether it isn't meant to finish, as it has an address, has told a service manager that it is ready, or is a
         /// daemon.
         is_server: bool,
@@ -21,33 +23,11 @@ pub enum AppExit {
     Stopped(Ending),
 }
 
-/// Where the leader or the node wants the app.
+/// What is known of a process that has just been started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum AppDestination {
-    /// It may run on any node.
-    #[default]
-    Anywhere,
-    /// A move takes it to this node.
-    Here,
-    /// It must leave this node.
-    Elsewhere,
-    /// The same, as a move has failed.
-    Back,
-}
-
-/// The leader's view of the app.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct AppObservation {
-    /// Who has the claim.
-    pub holder: Whereabouts,
-    /// Whether nobody has had it for a while.
-    pub is_vacant: bool,
-    /// Where the app should go.
-    pub destination: AppDestination,
-    /// Whether another node requests the claim.
-    pub has_standby: bool,
-    /// Whether one without a known fault does.
-    pub has_ready_standby: bool,
+pub struct SpawnedApp {
+    /// See [`AppObservation::deploys`].
+    pub deploys: u64,
 }
 
 /// An input of [`AppMachine`](super::AppMachine).
@@ -55,25 +35,32 @@ pub struct AppObservation {
 pub enum AppEvent {
     /// The command has got the claim.
     Granted,
-    /// The claim is lost, or the files have diverged.
+    /// The claim is lost, or is about to expire.
+    ClaimLost,
+    /// The files have diverged, or the supervisor has killed a process of the app.
     Evicted,
-    /// The current task has ended. While the app runs, that is a probe that it has passed.
+    /// The current task has ended, unless that is a probe.
     Finished {
         /// Whether it has succeeded.
         is_ok: bool,
     },
-    /// The app responds with errors before its first pass. This is repeated at each probe.
-    Broken,
-    /// The app has failed its probes for too long.
-    Unresponsive,
+    /// The app has been started.
+    Spawned(SpawnedApp),
+    /// A probe has ended.
+    Probed {
+        /// What the probes so far say.
+        verdict: ProbeVerdict,
+        /// See [`ProbeHistory::has_errors`](crate::health::ProbeHistory::has_errors).
+        has_errors: bool,
+    },
+    /// The app has run for as long as [`next_deadline`](super::AppMachine::next_deadline) says.
+    DeadlinePassed,
     /// The app and its orphans have exited.
     Exited(AppExit),
     /// The command has to end.
     Stop(Ending),
     /// The leader's view of the app.
     Observed(AppObservation),
-    /// Earlier failures no longer say anything about this node, as it has another release, or the app always starts so.
-    Retry,
     /// The timer of [`StartRound`](super::AppEffect::StartRound) has expired.
     RoundOver,
 }

@@ -1,38 +1,28 @@
-//! An exhaustive check of [`AppMachine`] and [`AppMove`] on three nodes, with stateright. The leader's table, the
-//! processes and the hooks are models. A claim can expire without its holder's knowledge, and a command's view of the
+//! An exhaustive check of [`AppMachine`] and [`AppMove`] on three nodes, with stateright. The probes' rules are the real
+//! ones. The leader's table, the processes and the hooks are models. A claim can expire without its holder's knowledge, and a command's view of the
 //! leader can be arbitrarily old.
 //!
 //! Safety is checked for all orders of events. That the app comes to rest depends on time, so those scenarios let
 //! timers, which take seconds, expire only when no message or task is pending.
 
+mod defect;
 mod scenarios;
 
 use super::{
     AppDestination, AppEffect, AppEvent, AppExit, AppMachine, AppObservation, AppPhase, RestartPolicy,
+    SpawnedApp, StartOutcome,
 };
+use crate::health::ProbeVerdict;
 use crate::record::{AppMove, MoveEnd, MoveStage};
 use crate::release::{ReleaseHistory, StartOrigin};
 use crate::{Ending, RunReport, Whereabouts};
+use defect::Defect;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 use std::time::Duration;
 
 const NODES: usize = 3;
 /// How often the app may change nodes in a timed scenario.
 const MAX_MOVES: u8 = 14;
-
-/// What is wrong with the app on a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Defect {
-    None,
-    Hook,
-    Files,
-    Crashes,
-    Freezes,
-    NeverHealthy,
-    RespondsWithErrors,
-    /// It responds with errors for a while, and then passes.
-    WarmsUp,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Claim {
@@ -51,7 +41,6 @@ struct Host {
     is_running: bool,
     /// Whether the app runs the new release.
     is_new: bool,
-    has_start_error: bool,
     /// Whether the files are taken over, so that sidecars may run.
     has_files: bool,
     has_marker: bool,
@@ -89,6 +78,7 @@ enum Action {
     FinishWarmUp,
     ObserveVacancy,
     ShowDefect,
+    PassDeadline,
     TimeOutMove,
     // Faults.
     Kill,
@@ -104,6 +94,8 @@ enum Action {
 use Action::*;
 const PROMPT: [Action; 6] = [Grant, NoticeExpiry, FinishTask, ExitOnSignal, Observe, AdvanceMove];
 const TIMERS: [Action; 4] = [FinishDelay, FinishWarmUp, ObserveVacancy, ShowDefect];
+/// These take longer than all others.
+const LONG_TIMERS: [Action; 2] = [PassDeadline, TimeOutMove];
 const FAULTS: [Action; 7] = [Kill, Stop, Interrupt, Crash, Expire, EndRound, MoveHere];
 
 #[derive(Clone, Copy, Debug)]
@@ -141,7 +133,11 @@ impl World {
 
     fn step(&mut self, n: usize, event: AppEvent) {
         let effects = self.hosts[n].machine.step(event);
+        let spawns = effects.contains(&AppEffect::Spawn);
         self.perform(n, effects);
+        if spawns {
+            self.step(n, AppEvent::Spawned(SpawnedApp { deploys: self.is_deployed.into() }));
+        }
     }
 
     fn perform(&mut self, n: usize, effects: Vec<AppEffect>) {
@@ -182,7 +178,8 @@ impl World {
                 AppEffect::Prepare => self.require(!host.has_files, "files are taken over once"),
                 AppEffect::Resume => self.require(has_claim && host.has_files, "a restart keeps the files"),
                 AppEffect::Flush { .. } => host.has_files = false,
-                AppEffect::RecordExit { failed: true } => {
+                AppEffect::ReviewPin => self.releases[n].unpin(),
+                AppEffect::RecordExit(outcome) if outcome != StartOutcome::Stopped => {
                     host.failures = 2.min(host.failures + 1);
                     host.has_failed_since_move = self.target().is_some();
                 }
@@ -192,8 +189,12 @@ impl World {
             host.task = match effect {
                 AppEffect::RequestClaim
                 | AppEffect::ReleaseClaim
-                | AppEffect::RecordExit { .. }
+                | AppEffect::Kill
+                | AppEffect::RecordExit(_)
+                | AppEffect::MarkRequired
+                | AppEffect::ReviewPin
                 | AppEffect::StartRound => host.task,
+                AppEffect::RecordPass => None,
                 task => Some(task),
             };
             self.hosts[n] = host;
@@ -205,10 +206,17 @@ impl World {
         (0..NODES).any(|other| other != n && is_ready(&self.hosts[other]))
     }
 
+    /// The machine of another node on which the deployed release is healthy.
+    fn passed_elsewhere(&self, n: usize) -> Option<AppMachine> {
+        let holder = self.holder().filter(|holder| *holder != n)?;
+        let machine = self.hosts[holder].machine;
+        (machine.phase() == AppPhase::Healthy && self.releases[holder].pinned().is_none()).then_some(machine)
+    }
+
     fn advance_move(&mut self, n: usize, elapsed: Duration) -> Option<()> {
         let host = self.hosts[self.target().filter(|target| *target == n)?];
         let (phase, failures) = (Some(host.machine.phase()), host.has_failed_since_move.into());
-        let start_error = host.has_start_error.then(String::new);
+        let start_error = (host.machine.verdict() == Some(ProbeVerdict::Broken)).then(String::new);
         let run = RunReport { phase, failures, start_error, ..RunReport::default() };
         let next = self.last_move.as_ref()?.advance(Some(&run), elapsed)?;
         if next.stage == MoveStage::Done && next.error.is_none() {
@@ -232,31 +240,42 @@ impl Scenario {
             Some(_) if is_back => AppDestination::Back,
             Some(_) => AppDestination::Elsewhere,
         };
+        // The node asks the holder only on behalf of a pin or of a start that has failed with errors.
+        let machine = world.hosts[n].machine;
+        let asks = world.releases[n].pinned().is_some()
+            || machine.has_failed_to_start() && machine.had_start_errors();
+        let passed = if asks && world.target().is_none() { world.passed_elsewhere(n) } else { None };
         let observation = AppObservation {
             holder: Whereabouts::of(world.holder().map(|id| id as u64), n as u64),
             is_vacant,
             destination,
             has_standby: (0..NODES).any(|other| other != n && world.hosts[other].claim == Claim::Requested),
             has_ready_standby: self.has_ready_standbys && world.has_ready_standby(n),
+            has_passed_elsewhere: passed.is_some(),
+            had_errors_elsewhere: passed.is_some_and(|holder| holder.had_start_errors()),
+            deploys: world.is_deployed.into(),
         };
         world.step(n, AppEvent::Observed(observation));
     }
 
     fn exit(&self, world: &mut World, n: usize, is_success: bool) {
         let host = &mut world.hosts[n];
-        (host.is_running, host.is_new, host.has_start_error, host.task) = (false, false, false, None);
-        let (is_looping, has_sidecars) = (host.failures == 2, self.has_sidecars);
-        world.step(
-            n,
-            AppEvent::Exited(AppExit::Ended { is_success, is_looping, is_server: true, has_sidecars }),
-        );
+        (host.is_running, host.is_new, host.task) = (false, false, None);
+        let (recent_failures, has_sidecars) = (host.failures.into(), self.has_sidecars);
+        let exit = AppExit::Ended { is_success, recent_failures, is_server: true, has_sidecars };
+        world.step(n, AppEvent::Exited(exit));
+    }
+
+    /// The defect of the release that a node runs, or else of the node itself.
+    fn defect(&self, world: &World, n: usize) -> Defect {
+        if world.hosts[n].is_new { self.new_defect } else { self.defects[n] }
     }
 
     /// Whether a node could serve the app. One that a fault has struck may rightly be avoided.
     fn can_serve(&self, world: &World, n: usize) -> bool {
         match self.defects[n] {
             Defect::None => world.hosts[n].failures == 0 || world.is_deployed,
-            defect => defect == Defect::WarmsUp,
+            defect => defect.lets_app_serve(),
         }
     }
 
@@ -268,6 +287,9 @@ impl Scenario {
             || world.last_move.is_some()
         {
             return Some("at rest, the app runs once");
+        }
+        if self.is_timed && count(|host| host.machine.admits_requests()) != 1 {
+            return Some("at rest, no request waits");
         }
         let serves = count(|host| host.machine.phase() == AppPhase::Healthy) == 1;
         // An app that is still starting is never stopped, as it may be migrating.
@@ -295,7 +317,6 @@ impl Scenario {
             task: None,
             is_running: false,
             is_new: false,
-            has_start_error: false,
             has_files: false,
             has_marker: false,
             has_address: false,
@@ -308,7 +329,7 @@ impl Scenario {
     /// The state after an action, if that is possible and changes anything.
     fn apply(&self, before: &World, n: usize, action: Action) -> Option<World> {
         let (mut world, host) = (before.clone(), before.hosts[n]);
-        let defect = if host.is_new { self.new_defect } else { self.defects[n] };
+        let defect = self.defect(before, n);
         let phase = host.machine.phase();
         let is_delay = matches!(
             host.task,
@@ -329,14 +350,12 @@ impl Scenario {
                 }
                 world.step(n, AppEvent::Granted);
             }
-            NoticeExpiry if host.claim == Claim::Expired => world.step(n, AppEvent::Evicted),
+            NoticeExpiry if host.claim == Claim::Expired => world.step(n, AppEvent::ClaimLost),
             ExitOnSignal if host.task == Some(AppEffect::Terminate) => self.exit(&mut world, n, true),
+            FinishTask if host.task == Some(AppEffect::Spawn) => world.step(n, defect.first_pass()?),
             FinishTask | FinishDelay if is_delay == (action == FinishDelay) => {
                 let is_ok = match world.hosts[n].task.take()? {
                     AppEffect::Terminate => return None,
-                    AppEffect::Spawn if !matches!(defect, Defect::None | Defect::Hook | Defect::Freezes) => {
-                        return None;
-                    }
                     AppEffect::Activate => defect != Defect::Hook,
                     AppEffect::Prepare => defect != Defect::Files,
                     AppEffect::Deactivate => {
@@ -351,30 +370,27 @@ impl Scenario {
             ObserveVacancy if world.holder().is_none() => self.observe(&mut world, n, true),
             AdvanceMove => world.advance_move(n, Duration::ZERO)?,
             TimeOutMove => world.advance_move(n, Duration::MAX)?,
-            ShowDefect if defect == Defect::Freezes && phase == AppPhase::Healthy => {
-                world.step(n, AppEvent::Unresponsive);
-            }
             ShowDefect if defect == Defect::Crashes && host.is_running => self.exit(&mut world, n, false),
-            ShowDefect
-                if matches!(defect, Defect::RespondsWithErrors | Defect::WarmsUp)
-                    && phase == AppPhase::Starting =>
-            {
-                world.hosts[n].has_start_error = true;
-                world.step(n, AppEvent::Broken);
+            ShowDefect if defect == Defect::Freezes && phase == AppPhase::Healthy => {
+                world.step(n, defect.show(true))
+            }
+            ShowDefect if phase == AppPhase::Starting && defect.first_pass().is_none() => {
+                world.step(n, defect.show(false));
             }
             FinishWarmUp
-                if defect == Defect::WarmsUp && phase == AppPhase::Starting && host.has_start_error =>
+                if defect == Defect::WarmsUp
+                    && phase == AppPhase::Starting
+                    && host.machine.had_start_errors() =>
             {
-                (world.hosts[n].has_start_error, world.hosts[n].task) = (false, None);
-                world.step(n, AppEvent::Finished { is_ok: true });
+                world.step(n, Defect::None.first_pass()?);
+            }
+            PassDeadline if self.is_timed && host.machine.next_deadline().is_some() => {
+                world.step(n, AppEvent::DeadlinePassed);
             }
             Deploy if world.hosts[world.holder()?].machine.phase() == AppPhase::Healthy => {
                 world = self.apply(&world, n, MoveHere)?;
                 world.is_deployed = true;
-                for other in 0..NODES {
-                    world.releases[other].unpin();
-                    world.step(other, AppEvent::Retry);
-                }
+                world.releases.iter_mut().for_each(ReleaseHistory::unpin);
             }
             Kill => self.restart(&mut world, n),
             Stop => world.step(n, AppEvent::Stop(Ending::Stopped)),
@@ -419,6 +435,12 @@ impl Scenario {
             world.hosts.iter().all(|host| !host.is_running || has_claim(host)),
             "one active instance",
         );
+        let is_on_trial = world.last_move.as_ref().is_some_and(|last| last.stage == MoveStage::Out);
+        if self.is_timed && is_on_trial && world.target() == Some(n) && host.machine.admits_requests() {
+            world.require(host.machine.responds(), "a move gives no request to a start that may fail");
+        }
+        let has_wrongly_passed = host.machine.phase() == AppPhase::Healthy && defect == Defect::AddressTaken;
+        world.require(!has_wrongly_passed, "no other program passes for the app");
         world.require(world.moves <= MAX_MOVES, "moves are bounded");
         (world != *before).then_some(world)
     }
@@ -429,7 +451,7 @@ impl Scenario {
     }
 
     fn is_at_rest(&self, world: &World) -> bool {
-        [&PROMPT[..], &TIMERS, &[TimeOutMove]].iter().all(|actions| self.enabled(world, actions).is_empty())
+        [&PROMPT[..], &TIMERS, &LONG_TIMERS].iter().all(|actions| self.enabled(world, actions).is_empty())
     }
 
     /// The violated invariant, if any.
@@ -465,7 +487,7 @@ impl Model for Scenario {
 
     fn actions(&self, world: &World, actions: &mut Vec<Self::Action>) {
         actions.extend(self.enabled(world, &PROMPT));
-        for timers in [&TIMERS[..], &[TimeOutMove]] {
+        for timers in [&TIMERS[..], &LONG_TIMERS] {
             if !self.is_timed || actions.is_empty() {
                 actions.extend(self.enabled(world, timers));
             }

@@ -4,15 +4,21 @@ use super::*;
 fn after(policy: RestartPolicy, events: &[AppEvent]) -> (AppMachine, Vec<AppEffect>) {
     let mut machine = AppMachine::start(policy, false).0;
     machine.step(AppEvent::Granted);
-    while machine.phase() != AppPhase::Healthy {
+    while machine.phase() != AppPhase::Starting {
         machine.step(AppEvent::Finished { is_ok: true });
     }
+    machine.step(AppEvent::Spawned(SpawnedApp::default()));
+    machine.step(probed(ProbeVerdict::Passed));
     let effects = events.iter().flat_map(|event| machine.step(*event)).collect();
     (machine, effects)
 }
 
+fn probed(verdict: ProbeVerdict) -> AppEvent {
+    AppEvent::Probed { verdict, has_errors: false }
+}
+
 fn exit_0(is_server: bool) -> AppEvent {
-    AppEvent::Exited(AppExit::Ended { is_success: true, is_looping: false, is_server, has_sidecars: false })
+    AppEvent::Exited(AppExit::Ended { is_success: true, recent_failures: 0, is_server, has_sidecars: false })
 }
 
 /// Regression: PocketBase exits with 0 if a migration fails, and its record was deleted.
@@ -32,11 +38,30 @@ fn an_unresponsive_app_moves_if_it_can_and_is_restarted_otherwise() {
     let is_restarted = |single, has_standby| {
         let observed = AppEvent::Observed(AppObservation { has_standby, ..AppObservation::default() });
         let policy = RestartPolicy { single, restarts: single, has_health: true };
-        let events = [observed, AppEvent::Unresponsive, exit_0(true), AppEvent::Finished { is_ok: true }];
+        let events =
+            [observed, probed(ProbeVerdict::Unresponsive), exit_0(true), AppEvent::Finished { is_ok: true }];
         after(policy, &events).1.contains(&AppEffect::AwaitRestart)
     };
     assert_eq!(
         [is_restarted(true, true), is_restarted(true, false), is_restarted(false, false)],
         [false, true, true]
     );
+}
+
+#[test]
+fn a_failure_of_on_active_outlasts_on_standby_but_not_the_round() {
+    let policy = RestartPolicy { single: true, restarts: false, has_health: false };
+    let has_failed_hook = |on_active, on_standby| {
+        let mut machine = AppMachine::start(policy, false).0;
+        machine.step(AppEvent::Granted);
+        machine.step(AppEvent::Evicted);
+        machine.step(AppEvent::Finished { is_ok: on_active });
+        machine.step(AppEvent::Finished { is_ok: on_standby });
+        let before = machine.has_failed_hook();
+        machine.step(AppEvent::RoundOver);
+        (before, machine.has_failed_hook())
+    };
+    assert_eq!(has_failed_hook(true, true), (false, false));
+    assert_eq!(has_failed_hook(false, true), (true, false));
+    assert_eq!(has_failed_hook(true, false), (true, true));
 }

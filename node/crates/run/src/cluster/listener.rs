@@ -8,6 +8,7 @@
 use crate::faults::{self, RaisedFault};
 use crate::system::procfs;
 use crate::system::sockets::{self, SocketTable, TcpSocket};
+use quire_node_apps::probe::AddressOwner;
 use quire_node_core::faults::FaultCause;
 use quire_node_util::lock::lock;
 use std::net::SocketAddr;
@@ -20,19 +21,6 @@ use tokio::net::lookup_host;
 pub(crate) const REMEDY: &str = "Stop and disable that, as it may be the app's former service";
 /// How long a search of `/proc` is valid. Many clients may be waiting.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
-
-/// Who gets the connections to an address.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum AddressOwner {
-    /// No socket listens there.
-    Nobody,
-    App,
-    /// The address is another machine's, or the socket may belong to a worker, or to a process of the app that can't be
-    /// inspected.
-    Unknown,
-    /// Another program, as described by this text.
-    Other(String),
-}
 
 /// Guards `--app-addr` or a target of `--forward`, for the proxy and the probes.
 pub(crate) struct ListenerGuard {

@@ -143,7 +143,12 @@ fn pass_marker(app: &str, data_dir: &Path) -> PathBuf {
 }
 
 impl App<'_> {
-    pub(super) fn record_first_pass(&self) {
+    /// Remembers that a start has passed, and where the app has listened itself.
+    pub(super) fn record_pass(&self) {
+        if self.args.single.is_some() && !self.guards.is_empty() {
+            let listeners = self.own_listeners();
+            self.report.send_modify(|report| report.listeners = Some(listeners));
+        }
         if !self.report.borrow().is_untried {
             return;
         }
@@ -206,6 +211,11 @@ impl App<'_> {
         self.summaries.borrow().as_ref().and_then(|summary| summary.placement.clone()).unwrap_or_default()
     }
 
+    /// Whether no leader has responded to the node's last request for that.
+    pub(super) fn lacks_leader(&self) -> bool {
+        self.summaries.borrow().as_ref().is_some_and(|summary| summary.lacks_leader)
+    }
+
     /// Waits until the node, the release and the links are current.
     pub(super) async fn catch_up(&self, claim: Option<u64>) -> anyhow::Result<()> {
         let caught_up = async {
@@ -226,7 +236,7 @@ impl App<'_> {
     }
 
     /// Where the app has listened itself, as far as the guards know.
-    pub(super) fn own_listeners(&self) -> OwnListeners {
+    fn own_listeners(&self) -> OwnListeners {
         let (main, forwards) = self.split_guards();
         OwnListeners {
             arguments: self.report.borrow().arguments.clone(),

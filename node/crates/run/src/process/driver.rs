@@ -13,11 +13,9 @@ mod probes;
 
 use super::app::App;
 use super::child::{RunningApp, if_some};
-use super::probe::HealthError;
 use super::signals::Signals;
 use crate::cluster::claim::ClaimRequest;
 use crate::cluster::forward::AppLocation;
-use crate::cluster::listener::{AddressOwner, ListenerGuard};
 use crate::cluster::neighbors;
 use crate::cluster::node_process::NodeProcess;
 use crate::faults::RaisedFault;
@@ -26,6 +24,7 @@ use crate::system::systemd;
 use nix::sys::signal::Signal;
 use quire_node_apps::health::ProbeHistory;
 use quire_node_apps::machine::{AppEvent, AppMachine, RestartPolicy};
+use quire_node_apps::probe::{AddressCheck, HealthFailure};
 use quire_node_apps::{AppPhase, Ending, ExitCause, RunReport, printable};
 use std::pin::Pin;
 use std::process::ExitStatus;
@@ -41,12 +40,11 @@ const HANDOVER_DELAY: Duration = Duration::from_secs(2);
 type Task<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
 /// The result of a task.
-enum TaskResult<'a> {
-    Activated(Result<(), String>),
-    Deactivated(Result<(), String>),
+enum TaskResult {
+    Hook(Result<(), String>),
     Prepared(anyhow::Result<Option<FlushServer>>),
-    /// The status is `None` without `--health`. Then who listens at each address where that matters.
-    Probed(Result<Option<u16>, HealthError>, Vec<(&'a ListenerGuard, AddressOwner)>),
+    /// The response to `--health`, and who listens at the app's addresses.
+    Probed(Result<Option<u16>, HealthFailure>, Vec<AddressCheck>),
     Flushed(anyhow::Result<()>),
     Waited,
 }
@@ -62,13 +60,8 @@ struct Start<'a> {
     scan: Option<(oneshot::Sender<()>, Task<'a, ()>)>,
     is_evicted: bool,
     is_claim_lost: bool,
-    /// Whether the app passes `--health`, and whether it has ever responded to that with a 2xx.
-    responds: bool,
-    has_succeeded: bool,
-    /// The hint that it hasn't.
+    /// The hint that the app has never passed `--health` with a 2xx.
     unproven: Option<RaisedFault>,
-    /// Whether it has yet to listen at one of its addresses, whatever has responded there.
-    must_listen: bool,
     /// The hint that another program gets its requests.
     other_listener: Option<RaisedFault>,
     cause: ExitCause,
@@ -82,7 +75,7 @@ pub(super) struct Driver<'a> {
     app: &'a App<'a>,
     machine: AppMachine,
     claim: Option<ClaimRequest>,
-    task: Option<Task<'a, TaskResult<'a>>>,
+    task: Option<Task<'a, TaskResult>>,
     start: Start<'a>,
     /// The last delay after a failure.
     backoff: Duration,
@@ -93,9 +86,8 @@ pub(super) struct Driver<'a> {
     held_at: Instant,
     /// The holder that the user was told of.
     reported_holder: Option<u64>,
-    has_failed_to_deactivate: bool,
-    /// How many deploys there had been at the last start or retry.
-    deploys: u64,
+    /// The last failure of a hook.
+    hook_error: Option<String>,
     /// How often the app has exited.
     exits: u64,
     code: Option<u8>,
@@ -128,8 +120,7 @@ impl<'a> Driver<'a> {
             is_in_round: false,
             held_at: Instant::now(),
             reported_holder: None,
-            has_failed_to_deactivate: false,
-            deploys: 0,
+            hook_error: None,
             exits: 0,
             code: None,
             error: None,
@@ -139,6 +130,8 @@ impl<'a> Driver<'a> {
         while this.machine.phase() != AppPhase::Ended {
             let files = app.files.as_ref().filter(|_| this.start.process.is_some() && !this.start.is_evicted);
             let round_end = this.round.filter(|_| this.is_in_round).map(|(_, end)| end);
+            let deadline = this.start.process.as_ref().zip(this.machine.next_deadline());
+            let deadline = deadline.map(|(process, uptime)| process.began + uptime);
             let held = app.heartbeats.as_ref().zip(this.start.claim).filter(|_| !this.start.is_claim_lost);
             tokio::select! {
                 biased;
@@ -155,6 +148,7 @@ impl<'a> Driver<'a> {
                 }
                 result = if_some(this.task.as_mut()) => this.on_result(result),
                 Ok(()) = summaries.changed() => this.on_summary(),
+                () = if_some(deadline.map(sleep_until)) => this.step(AppEvent::DeadlinePassed),
                 () = if_some(round_end.map(sleep_until)) => this.end_round(),
                 () = if_some(this.start.scan.as_mut().map(|(_, scan)| scan)) => {}
             }
@@ -189,7 +183,7 @@ impl<'a> Driver<'a> {
         self.app.location.send_if_modified(|last| std::mem::replace(last, location.clone()) != location);
     }
 
-    fn set_task(&mut self, task: impl Future<Output = TaskResult<'a>> + 'a) {
+    fn set_task(&mut self, task: impl Future<Output = TaskResult> + 'a) {
         self.task = Some(Box::pin(task));
     }
 
@@ -198,10 +192,6 @@ impl<'a> Driver<'a> {
             task.await;
             TaskResult::Waited
         });
-    }
-
-    fn uptime(&self) -> Duration {
-        self.start.process.as_ref().map_or(Duration::ZERO, |process| process.began.elapsed())
     }
 
     fn exit_reason(&self) -> String {

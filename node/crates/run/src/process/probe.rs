@@ -7,7 +7,8 @@ use crate::cluster::forward::{MOVE_TIMEOUT, proxy_header};
 use crate::config::{ClientAddress, HealthCheck, RunConfig};
 use crate::faults;
 use crate::system::sockets::SocketTable;
-use quire_node_apps::health::{PROBE_INTERVAL, PROBE_TIMEOUT, START_TIMEOUT};
+use quire_node_apps::health::{PROBE_INTERVAL, START_TIMEOUT};
+use quire_node_apps::probe::PROBE_TIMEOUT;
 use quire_node_core::faults::FaultCause;
 use std::io;
 use std::sync::Arc;
@@ -17,16 +18,12 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWrit
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-/// No start passes sooner. Another program may respond at the app's address, while the app is about to fail for that reason.
-pub(super) const SETTLE_TIME: Duration = Duration::from_secs(3);
-/// The delay between attempts while the app doesn't listen yet.
-pub(super) const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the sockets are listed while the app doesn't listen.
 const LISTENER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How much of a response is read.
 const MAX_RESPONSE_BYTES: u64 = 1 << 20;
 
-/// Why a probe has failed.
+/// Why a request of `--health` has failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HealthError {
     #[error("can't connect: {0}")]
@@ -42,10 +39,6 @@ pub(super) enum HealthError {
     },
     #[error("status {0}")]
     Status(u16),
-    #[error("--listen forwards no response while its files can't be stored")]
-    Files,
-    #[error("{0}")]
-    AddressTaken(String),
 }
 
 /// Requests `--health`, and returns the status if that passes. For a mere path, any status below 500 does, as Django

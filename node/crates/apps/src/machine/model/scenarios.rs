@@ -41,6 +41,11 @@ fn an_app_serves_if_any_node_can() {
 }
 
 #[test]
+fn an_app_leaves_a_node_on_which_another_program_has_its_address() {
+    assert_eq!(scenario([Defect::AddressTaken, Defect::None, Defect::None], true, 0, true).check(), None);
+}
+
+#[test]
 #[ignore = "slow"]
 fn an_app_serves_again_after_any_fault() {
     check_differing_nodes(1);

@@ -5,9 +5,9 @@ use crate::cluster::forward::AppLocation;
 use crate::cluster::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF};
 use crate::files;
 use crate::process::child::RunningApp;
-use crate::process::{probe, sidecar};
-use quire_node_apps::machine::{AppEffect, AppEvent, AppExit};
-use quire_node_apps::{Ending, ExitCause, ExitRecord, Whereabouts};
+use crate::process::sidecar;
+use quire_node_apps::machine::{AppEffect, AppEvent, AppExit, SpawnedApp, StartOutcome};
+use quire_node_apps::{Ending, ExitCause, ExitRecord};
 use quire_node_engine::runtime::clock::unix_millis;
 use std::future::poll_fn;
 use std::task::Poll;
@@ -15,50 +15,14 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-/// Outside a move, an app gets requests after this long even if it isn't healthy, as some of its pages may work.
-/// That leaves a slow app the time for three errors, and is less than the proxy holds a request.
-const WARM_UP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The length of the first round. It doubles for as long as rounds follow each other.
 const FIRST_ROUND: Duration = Duration::from_secs(600);
 const MAX_ROUND: Duration = Duration::from_secs(86_400);
 
 impl<'a> Driver<'a> {
-    /// Whether requests wait for the first passed probe.
-    fn holds_requests(&self) -> bool {
-        // Whatever responds before the spawn isn't this app.
-        if self.start.process.is_none() {
-            return true;
-        }
-        if self.app.args.health.is_none() || self.start.responds {
-            return false;
-        }
-        // A move can still go back.
-        if self.app.placement().target == Whereabouts::Here {
-            return true;
-        }
-        // A failed start that keeps running has no standby to go to.
-        let has_failed = self.app.report.borrow().start_error.is_some();
-        !has_failed && self.uptime() < WARM_UP_TIMEOUT
-    }
-
     pub(super) fn perform(&mut self, effects: Vec<AppEffect>) {
-        let (app, phase) = (self.app, self.machine.phase());
-        if phase.serves() && !self.holds_requests() {
-            self.set_location(AppLocation::Here);
-        } else if *app.location.borrow() == AppLocation::Here {
-            self.set_location(AppLocation::Nowhere);
-        }
-        self.update_report(|report| {
-            report.phase = Some(phase);
-            report.responds = self.start.responds && self.start.process.is_some();
-            report.has_failed_to_start = self.machine.has_failed_to_start();
-            // The report names the release that runs, even if another one is deployed meanwhile.
-            if self.start.process.is_none() {
-                let deployed = app.launcher.deployed.borrow();
-                (report.release, report.is_pinned) = (deployed.release.clone(), deployed.is_pinned);
-                report.variables.clone_from(&deployed.variables);
-            }
-        });
+        let app = self.app;
+        self.publish();
         for effect in effects {
             match effect {
                 AppEffect::RequestClaim => {
@@ -71,10 +35,10 @@ impl<'a> Driver<'a> {
                 }
                 AppEffect::Activate => {
                     note!("{} runs here now", app.name);
-                    self.set_task(async move { TaskResult::Activated(app.hooks.activate().await) });
+                    self.set_task(async move { TaskResult::Hook(app.hooks.activate().await) });
                 }
                 AppEffect::Deactivate => {
-                    self.set_task(async move { TaskResult::Deactivated(app.hooks.deactivate().await) });
+                    self.set_task(async move { TaskResult::Hook(app.hooks.deactivate().await) });
                 }
                 AppEffect::Prepare => {
                     let claim = self.start.claim;
@@ -96,10 +60,18 @@ impl<'a> Driver<'a> {
                 }
                 // The loop calls `spawn`, which has to await.
                 AppEffect::Spawn => {}
+                AppEffect::RecordPass => app.record_pass(),
                 AppEffect::Drain => self.wait_for(app.drain()),
                 AppEffect::Terminate => {
                     self.task = None;
                     self.start.process.iter_mut().for_each(RunningApp::terminate);
+                }
+                AppEffect::Kill => {
+                    if let Some((process, heartbeats)) =
+                        self.start.process.as_mut().zip(app.heartbeats.as_ref())
+                    {
+                        process.kill_at = heartbeats.state().kill_at;
+                    }
                 }
                 AppEffect::Flush { has_claim } => {
                     let scan = self.finish_scan();
@@ -114,7 +86,13 @@ impl<'a> Driver<'a> {
                         })
                     });
                 }
-                AppEffect::RecordExit { failed } => self.record_exit(failed),
+                AppEffect::RecordExit(outcome) => self.record_exit(outcome),
+                AppEffect::MarkRequired => self.update_report(|report| report.is_optional = false),
+                AppEffect::ReviewPin => {
+                    if let Some(passed) = app.placement().passed {
+                        app.launcher.record_pass_elsewhere(passed);
+                    }
+                }
                 AppEffect::AwaitRestart => {
                     note!(
                         "the app has ended ({}), and is started again in {:?}",
@@ -147,18 +125,39 @@ impl<'a> Driver<'a> {
         self.update_heartbeat();
     }
 
+    /// Tells the proxy and the report of the machine's state.
+    fn publish(&self) {
+        let (app, machine) = (self.app, &self.machine);
+        if machine.admits_requests() {
+            self.set_location(AppLocation::Here);
+        } else if *app.location.borrow() == AppLocation::Here {
+            self.set_location(AppLocation::Nowhere);
+        }
+        self.update_report(|report| {
+            report.phase = Some(machine.phase());
+            report.responds = machine.responds();
+            report.has_failed_to_start = machine.has_failed_to_start();
+            report.had_start_errors = machine.had_start_errors();
+            report.hook_error = if machine.has_failed_hook() { self.hook_error.clone() } else { None };
+            // The report names the release that runs, even if another one is deployed meanwhile.
+            if self.start.process.is_none() {
+                let deployed = app.launcher.deployed.borrow();
+                (report.release, report.is_pinned) = (deployed.release.clone(), deployed.is_pinned);
+                report.variables.clone_from(&deployed.variables);
+            }
+        });
+    }
+
     fn update_heartbeat(&self) {
         let (args, phase) = (self.app.args, self.machine.phase());
         let Some(heartbeats) = &self.app.heartbeats else { return };
-        // Workers don't wait for the app's other ports, which may be their own.
-        let is_proven = (self.start.responds || args.health.is_none()) && self.uptime() >= probe::SETTLE_TIME;
         heartbeats.update(|next| {
             let primary = next.primary.get_or_insert_default();
             (primary.phase, primary.exits) = (Some(phase), self.exits);
             // The working directory follows the deploys.
             if phase.serves() {
                 primary.paths = sidecar::paths_of(args).or(primary.paths.take());
-                primary.is_unproven = !is_proven;
+                primary.is_unproven = !self.machine.admits_workers();
             }
             next.claim = self.start.claim;
         });
@@ -183,12 +182,10 @@ impl<'a> Driver<'a> {
         match RunningApp::spawn(app.args, &app.launcher, self.start.claim) {
             Ok(process) => {
                 self.start.process = Some(process);
-                self.deploys = app.launcher.deployed.borrow().deploys;
-                self.update_report(|report| {
-                    (report.since, report.had_start_errors) = (Some(unix_millis()), false)
-                });
+                self.update_report(|report| report.since = Some(unix_millis()));
                 self.probe(Duration::ZERO);
-                self.perform(Vec::new());
+                let deploys = app.launcher.deployed.borrow().deploys;
+                self.step(AppEvent::Spawned(SpawnedApp { deploys }));
             }
             Err(error) => {
                 self.fail(error);
@@ -197,20 +194,22 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn record_exit(&mut self, failed: bool) {
-        let uptime = self.start.uptime;
-        if !failed {
-            note!("{} was stopped on this node: {}", self.app.name, self.exit_reason());
-        } else if self.start.status.is_none() {
+    fn record_exit(&mut self, outcome: StartOutcome) {
+        let (uptime, reason) = (self.start.uptime, self.exit_reason());
+        match outcome {
+            StartOutcome::Stopped => note!("{} was stopped on this node: {reason}", self.app.name),
             // Another attempt to take the files over may write much.
-            self.backoff = files::RETRY_BACKOFF;
-        } else {
-            let last = if uptime >= BACKOFF_RESET_UPTIME { Duration::ZERO } else { self.backoff };
-            self.backoff = (2 * last).clamp(MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF);
+            StartOutcome::NotSpawned => self.backoff = files::RETRY_BACKOFF,
+            StartOutcome::FailedStart | StartOutcome::Crash => {
+                let last = if uptime >= BACKOFF_RESET_UPTIME { Duration::ZERO } else { self.backoff };
+                self.backoff = (2 * last).clamp(MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF);
+            }
         }
-        let (uptime_ms, reason) = (uptime.as_millis() as u64, self.exit_reason());
-        let is_failed_start = failed && (self.start.status.is_none() || !self.machine.has_passed());
-        let cause = if is_failed_start { ExitCause::FailedStart } else { self.start.cause };
+        let cause = match outcome {
+            StartOutcome::NotSpawned | StartOutcome::FailedStart => ExitCause::FailedStart,
+            StartOutcome::Stopped | StartOutcome::Crash => self.start.cause,
+        };
+        let (uptime_ms, failed) = (uptime.as_millis() as u64, outcome != StartOutcome::Stopped);
         let exit = ExitRecord { time: unix_millis(), uptime_ms, failed, cause, reason, remedy: None };
         self.update_report(|report| report.record_exit(exit));
     }

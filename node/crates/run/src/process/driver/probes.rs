@@ -1,13 +1,14 @@
-//! Probes the app, and turns the results into events.
+//! Probes the app, and gathers the facts by which [`quire_node_apps::health`] judges it.
 
 use super::{Driver, TaskResult};
-use crate::cluster::listener::{self, AddressOwner, ListenerGuard};
+use crate::cluster::listener;
 use crate::faults;
 use crate::process::child::RunningApp;
 use crate::process::probe::{self, HealthError};
-use quire_node_apps::health::{PROBE_INTERVAL, PROBE_TIMEOUT, ProbeHistory, ProbeVerdict};
+use quire_node_apps::AppPhase;
+use quire_node_apps::health::ProbeVerdict;
 use quire_node_apps::machine::AppEvent;
-use quire_node_apps::{AppPhase, Placement};
+use quire_node_apps::probe::{AddressCheck, AppProbe, AppWaits, BlockingTransaction, HealthFailure};
 use quire_node_core::faults::{FaultCause, Severity};
 use std::time::Duration;
 use tokio::time::sleep;
@@ -18,151 +19,115 @@ impl Driver<'_> {
         let is_starting = self.machine.phase() == AppPhase::Starting;
         self.set_task(async move {
             sleep(delay).await;
-            let result = match args.app_addr.as_ref().zip(args.health.as_ref()) {
+            let response = match args.app_addr.as_ref().zip(args.health.as_ref()) {
                 Some((address, check)) => probe::request(address, check, args.client_address).await.map(Some),
                 None => Ok(None),
             };
-            let is_closed = matches!(result, Err(HealthError::Connect(_)));
-            let mut owners = Vec::new();
+            let is_closed = matches!(response, Err(HealthError::Connect(_)));
+            let mut addresses = Vec::new();
             if args.single.is_some() && !is_closed {
                 for guard in guards.iter().filter(|guard| is_starting || guard.is_strict()) {
-                    owners.push((guard, guard.owner().await));
+                    // The search makes the guard strict if it finds the app.
+                    let owner = guard.owner().await;
+                    addresses.push(AddressCheck { is_strict: guard.is_strict(), owner });
                 }
             }
-            TaskResult::Probed(result, owners)
+            TaskResult::Probed(response.map_err(failure_of), addresses)
         });
-    }
-
-    /// Gives a hint for as long as the probes pass only with redirects or client errors, which may come before any of the app's code.
-    fn record_pass(&mut self, status: u16) {
-        self.start.responds = true;
-        self.start.has_succeeded |= (200..300).contains(&status);
-        let problem = format!("its health check gets only status {status}, which proves little");
-        let remedy = "Give --health a URL that responds with 200";
-        self.start.unproven =
-            (!self.start.has_succeeded).then(|| faults::raise(FaultCause::HealthUnproven, &problem, remedy));
-    }
-
-    /// Whether a restart can't help an app that fails its probe, or would interrupt work.
-    fn is_excused(&self) -> bool {
-        let (Some(process), Some(summary)) = (&self.start.process, &*self.app.summaries.borrow()) else {
-            return false;
-        };
-        // An app that is frozen or hangs within a transaction holds the database itself.
-        let is_blocked = |placement: &Placement| {
-            placement.is_blocked
-                && placement.overdue_writer.is_none_or(|pid| process.is_foreign(pid))
-                && !process.is_frozen()
-        };
-        // An app that serves one request at a time can't respond during an upload.
-        let is_reading = self.app.proxy.last_upload_progress().is_some_and(|at| at.elapsed() < PROBE_TIMEOUT);
-        is_reading || summary.lacks_leader || summary.placement.as_ref().is_some_and(is_blocked)
-    }
-
-    /// Fails if another program has taken the place of an app that listens itself.
-    fn check_owners(&mut self, owners: Vec<(&ListenerGuard, AddressOwner)>) -> Result<(), HealthError> {
-        self.start.must_listen = false;
-        // Later probes don't look at such an address.
-        if self.machine.phase() == AppPhase::Starting {
-            self.start.other_listener = None;
-        }
-        for (guard, owner) in owners {
-            match owner {
-                AddressOwner::Other(what) if guard.is_strict() => {
-                    return Err(HealthError::AddressTaken(format!("{what}. {}", listener::REMEDY)));
-                }
-                AddressOwner::Other(what) => {
-                    let remedy = "Unless that forwards requests to the app, stop and disable it";
-                    self.start.other_listener =
-                        Some(faults::raise_at(Severity::Ok, FaultCause::AppNotListening, &what, remedy));
-                }
-                AddressOwner::Nobody => self.start.must_listen |= guard.is_strict(),
-                AddressOwner::App | AddressOwner::Unknown => {}
-            }
-        }
-        Ok(())
     }
 
     pub(super) fn on_probe(
         &mut self,
-        result: Result<Option<u16>, HealthError>,
-        owners: Vec<(&ListenerGuard, AddressOwner)>,
+        response: Result<Option<u16>, HealthFailure>,
+        addresses: Vec<AddressCheck>,
     ) {
-        if self.start.process.is_none() {
-            return;
-        }
-        if let Err(why) = self.check_owners(owners) {
-            return self.on_failed_probe(why);
-        }
+        let Some(process) = &self.start.process else { return };
         let has_problem = self.app.report.borrow().files.as_ref().is_some_and(|it| it.problem.is_some());
         let has_proxy = self.app.args.listen.is_some() || !self.app.args.forward.is_empty();
-        match result {
-            Ok(Some(_)) if has_problem && has_proxy => self.on_failed_probe(HealthError::Files),
-            Ok(status) => self.on_passed_probe(status),
-            Err(why) => self.on_failed_probe(why),
-        }
-    }
-
-    fn on_passed_probe(&mut self, status: Option<u16>) {
-        if let Some(status) = status {
-            self.record_pass(status);
-        }
-        self.update_report(|report| (report.health_error, report.start_error) = (None, None));
-        let uptime = self.uptime();
-        let has_listened = self.start.process.as_ref().is_some_and(RunningApp::has_listened);
-        let is_unsettled = uptime < probe::SETTLE_TIME || !has_listened || self.start.must_listen;
-        if is_unsettled && self.machine.phase() == AppPhase::Starting {
-            self.start.probes = ProbeHistory::default();
-            self.probe(probe::SETTLE_TIME.checked_sub(uptime).unwrap_or(PROBE_INTERVAL));
-            return self.perform(Vec::new());
-        }
-        self.start.probes.pass(uptime);
-        self.app.record_first_pass();
-        if self.app.args.single.is_some() && !self.app.guards.is_empty() {
-            let listeners = self.app.own_listeners();
-            self.update_report(|report| report.listeners = Some(listeners));
-        }
-        // Without `--health`, a probe still finds another program at the app's address.
-        let is_guarded = self.app.guards.iter().any(ListenerGuard::is_strict);
-        if status.is_some() || is_guarded {
-            self.probe(PROBE_INTERVAL);
-        }
-        self.step(AppEvent::Finished { is_ok: true });
-    }
-
-    fn on_failed_probe(&mut self, why: HealthError) {
-        let is_starting = self.machine.phase() == AppPhase::Starting;
-        if is_starting {
-            self.start.responds = false;
-        }
-        let status = match why {
-            HealthError::Status(status) => Some(status),
-            // This counts like an error of the app.
-            HealthError::AddressTaken(_) => Some(500),
-            _ => None,
+        let probe = AppProbe {
+            uptime: process.began.elapsed(),
+            response,
+            addresses,
+            has_listened: process.has_listened(),
+            are_responses_withheld: has_problem && has_proxy,
+            waits: self.waits(process),
         };
-        let (uptime, is_excused) = (self.uptime(), self.is_excused());
-        let verdict = self.start.probes.fail(uptime, status, is_excused);
-        let problem = format!("it fails its health check: {why}");
-        if verdict != ProbeVerdict::Tolerated && self.app.report.borrow().health_error.is_none() {
-            note!("warning: {}: {problem}", self.app.name);
+        let verdict = self.start.probes.record(&probe);
+        let failure = probe.outcome().err().map(describe);
+        self.raise_hints(&probe);
+        self.report_health(verdict, failure.as_deref());
+        if let Some(delay) = self.start.probes.next_delay(&probe) {
+            self.probe(delay);
+        }
+        self.step(AppEvent::Probed { verdict, has_errors: self.start.probes.has_errors() });
+        if self.machine.phase() == AppPhase::Stopping {
+            self.start.reason = failure.as_deref().map(health_problem);
+        }
+    }
+
+    fn waits(&self, process: &RunningApp) -> AppWaits {
+        let placement = self.app.placement();
+        let transaction = placement.is_blocked.then(|| BlockingTransaction {
+            is_overdue: placement.overdue_writer.is_some(),
+            is_foreign: placement.overdue_writer.is_some_and(|pid| process.is_foreign(pid)),
+            is_app_frozen: process.is_frozen(),
+        });
+        AppWaits {
+            lacks_leader: self.app.lacks_leader(),
+            upload_idle_time: self.app.proxy.last_upload_progress().map(|at| at.elapsed()),
+            transaction,
+        }
+    }
+
+    fn raise_hints(&mut self, probe: &AppProbe) {
+        self.start.unproven = self.start.probes.inconclusive_status().map(|status| {
+            let problem = format!("its health check gets only status {status}, which proves little");
+            faults::raise(FaultCause::HealthUnproven, &problem, "Give --health a URL that responds with 200")
+        });
+        // Later probes don't look at such an address.
+        if self.machine.phase() == AppPhase::Starting {
+            let remedy = "Unless that forwards requests to the app, stop and disable it";
+            let raise = |what| faults::raise_at(Severity::Ok, FaultCause::AppNotListening, what, remedy);
+            self.start.other_listener = probe.other_listener(false).map(raise);
+        }
+    }
+
+    fn report_health(&self, verdict: ProbeVerdict, failure: Option<&str>) {
+        let Some(why) = failure else {
+            return self.update_report(|report| (report.health_error, report.start_error) = (None, None));
+        };
+        let is_reported = verdict != ProbeVerdict::Tolerated;
+        if is_reported && self.app.report.borrow().health_error.is_none() {
+            note!("warning: {}: {}", self.app.name, health_problem(why));
         }
         self.update_report(|report| {
-            report.start_error = (verdict == ProbeVerdict::Broken).then(|| why.to_string());
-            report.had_start_errors |= self.start.probes.has_errors();
-            if verdict != ProbeVerdict::Tolerated {
-                report.health_error = Some(problem.clone());
+            report.start_error = (verdict == ProbeVerdict::Broken).then(|| why.to_owned());
+            if is_reported {
+                report.health_error = Some(health_problem(why));
             }
         });
-        let is_early = is_starting && matches!(why, HealthError::Connect(_));
-        self.probe(if is_early { probe::CONNECT_INTERVAL } else { PROBE_INTERVAL });
-        match verdict {
-            ProbeVerdict::Broken => self.step(AppEvent::Broken),
-            ProbeVerdict::Unresponsive => self.step(AppEvent::Unresponsive),
-            ProbeVerdict::Tolerated | ProbeVerdict::Failing => {}
-        }
-        if self.machine.phase() == AppPhase::Stopping {
-            self.start.reason = Some(problem);
+    }
+}
+
+fn failure_of(error: HealthError) -> HealthFailure {
+    match error {
+        HealthError::Status(status) => HealthFailure::Status(status),
+        HealthError::Connect(_) => HealthFailure::Closed(error.to_string()),
+        HealthError::Io(_) | HealthError::TimedOut | HealthError::Malformed { .. } => {
+            HealthFailure::NoResponse(error.to_string())
         }
     }
+}
+
+fn describe(failure: HealthFailure) -> String {
+    match failure {
+        HealthFailure::Closed(why) | HealthFailure::NoResponse(why) => why,
+        HealthFailure::Status(status) => format!("status {status}"),
+        HealthFailure::Withheld => "--listen forwards no response while its files can't be stored".into(),
+        HealthFailure::AddressTaken(what) => format!("{what}. {}", listener::REMEDY),
+    }
+}
+
+fn health_problem(why: &str) -> String {
+    format!("it fails its health check: {why}")
 }

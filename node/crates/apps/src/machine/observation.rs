@@ -1,0 +1,87 @@
+//! What the leader's view of an app means for one command.
+
+use crate::revert::REVERT_REQUESTED;
+use crate::{ExitCause, Placement, Whereabouts};
+
+/// Where the leader or the node wants the app.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum AppDestination {
+    /// It may run on any node.
+    #[default]
+    Anywhere,
+    /// A move takes it to this node.
+    Here,
+    /// It must leave this node.
+    Elsewhere,
+    /// The same, as a move has failed.
+    Back,
+}
+
+/// What a command learns at regular intervals: the leader's view of the app, and of deploys on its own machine.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct AppObservation {
+    /// Who has the claim.
+    pub holder: Whereabouts,
+    /// Whether [it has been free](Placement::is_claim_free) for a while.
+    pub is_vacant: bool,
+    /// Where the app should go.
+    pub destination: AppDestination,
+    /// Whether another node requests the claim.
+    pub has_standby: bool,
+    /// Whether one without a known fault does.
+    pub has_ready_standby: bool,
+    /// Whether the holder's deployed release is known to have passed its start.
+    pub has_passed_elsewhere: bool,
+    /// Whether it has first responded with errors.
+    pub had_errors_elsewhere: bool,
+    /// How many deploys the command has seen.
+    pub deploys: u64,
+}
+
+impl AppObservation {
+    /// Interprets a response of the leader.
+    pub fn new(placement: &Placement, is_vacant: bool, deploys: u64) -> AppObservation {
+        AppObservation {
+            holder: placement.holder,
+            is_vacant,
+            destination: placement.destination(),
+            has_standby: placement.has_standby,
+            has_ready_standby: placement.has_ready_standby,
+            has_passed_elsewhere: placement.passed.is_some(),
+            had_errors_elsewhere: placement.passed.as_ref().is_some_and(|passed| passed.had_errors),
+            deploys,
+        }
+    }
+}
+
+impl Placement {
+    /// Whether a standby could take the claim now.
+    pub fn is_claim_free(&self) -> bool {
+        self.holder == Whereabouts::Nowhere && !self.is_early
+    }
+
+    /// Why the app has to leave the node that asks, if it has to.
+    pub fn why_leave(&self) -> Option<(ExitCause, &'static str)> {
+        match self.destination() {
+            AppDestination::Anywhere | AppDestination::Here => None,
+            AppDestination::Back => Some((ExitCause::Other, "the move has failed")),
+            AppDestination::Elsewhere if self.is_reverting => Some((ExitCause::Revert, REVERT_REQUESTED)),
+            AppDestination::Elsewhere => Some(match self.evacuation {
+                Some(ExitCause::DiskFull) => (ExitCause::DiskFull, "its node's disk is full"),
+                Some(cause) => (cause, "its node is stopping"),
+                None => (ExitCause::Other, "moved to another node"),
+            }),
+        }
+    }
+
+    fn destination(&self) -> AppDestination {
+        let is_planned = self.is_moving_out || self.is_reverting || self.evacuation.is_some();
+        match self.target {
+            Whereabouts::Nowhere => AppDestination::Anywhere,
+            Whereabouts::Here => AppDestination::Here,
+            // A leader of 0.4.0 names neither the holder nor a move's direction.
+            Whereabouts::Elsewhere if is_planned || self.holder_id.is_none() => AppDestination::Elsewhere,
+            Whereabouts::Elsewhere => AppDestination::Back,
+        }
+    }
+}
