@@ -22,7 +22,7 @@ fn scenario(defects: [Defect; NODES], restarts: bool, max_faults: u8, is_timed: 
 
 /// A release with this defect is deployed on all nodes, and the app is moved.
 fn deploy(new_defect: Defect) -> Scenario {
-    Scenario { new_defect, faults: &[Deploy], ..scenario([Defect::None; NODES], true, 1, true) }
+    Scenario { new_defect, faults: &[Action::Deploy], ..scenario([Defect::None; NODES], true, 1, true) }
 }
 
 fn check_differing_nodes(max_faults: u8) {
