@@ -14,9 +14,11 @@
 //! At most one task is under way: each effect that [`AppEvent::Finished`] ends cancels the previous one. Hooks and
 //! flushes are never cancelled. `model.rs` checks these invariants on three nodes:
 //!
+//! - One instance of the app is active, apart from those on paused machines.
 //! - A command releases its claim only after its app has ended and `--on-standby` has run.
 //! - `--on-active` and `--on-standby` alternate, also if the command is killed.
-//! - An app ends up serving if any node can serve it.
+//! - An app ends up serving if any node can serve it. A crash loop doesn't count as serving.
+//! - A move gives no request to a start that may fail, and no request waits for ever.
 //! - An app that fails on every node comes to rest, and so does a move.
 //!
 //! **Starts.** A start *fails* if the app exits before its first pass, or is [`ProbeVerdict::Broken`]. The app then goes to a

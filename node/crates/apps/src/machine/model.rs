@@ -1,9 +1,12 @@
 //! An exhaustive check of [`AppMachine`] and [`AppMove`] on three nodes, with stateright. The probes' rules are the real
-//! ones. The leader's table, the processes and the hooks are models. A claim can expire without its holder's knowledge, and a command's view of the
-//! leader can be arbitrarily old.
+//! ones. The leader's table, the processes and the hooks are models. A command's view of the leader can be arbitrarily old.
 //!
-//! Safety is checked for all orders of events. That the app comes to rest depends on time, so those scenarios let
-//! timers, which take seconds, expire only when no message or task is pending.
+//! **Safety** is checked for all orders of events. A claim can expire without its holder's knowledge, as on a paused machine,
+//! whose app runs on but can't write. Any other process counts as an active instance, whatever its claim.
+//!
+//! **That the app serves** depends on time, so those scenarios let timers, which take seconds, expire only when no message or
+//! task is pending. A world in which the app doesn't serve ends in one of three ways, and each has its check: it comes to
+//! rest, the app keeps moving, or it keeps crashing on one node.
 
 mod actions;
 mod defect;
@@ -16,7 +19,7 @@ use super::{
 use crate::health::ProbeVerdict;
 use crate::record::{AppMove, MoveEnd, MoveStage};
 use crate::release::{ReleaseHistory, StartOrigin};
-use crate::{Ending, RunReport, Whereabouts};
+use crate::{CRASH_LOOP_FAILURES, Ending, RunReport, Whereabouts};
 use actions::{Action, FAULTS, LONG_TIMERS, PROMPT, TIMERS};
 use defect::Defect;
 use stateright::{Checker, HasDiscoveries, Model, Property};
@@ -25,6 +28,27 @@ use std::time::Duration;
 const NODES: usize = 3;
 /// How often the app may change nodes in a timed scenario.
 const MAX_MOVES: u8 = 14;
+/// How often a crash loop may start the app while the other nodes are at rest, if some node could serve it.
+const MAX_FUTILE_STARTS: u8 = 2;
+/// The failures after which each further one is part of a crash loop.
+const LOOPING: u8 = CRASH_LOOP_FAILURES as u8 - 1;
+
+/// What a faulty variant omits.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Safeguard {
+    /// A restarted command heeds the marker.
+    Marker,
+    /// A round lasts longer than the other timers.
+    Rounds,
+    /// The leader tells of ready standbys.
+    ReadyStandbys,
+    /// A command is told of its app's earlier failures, or of a ready standby.
+    CrashLoopDetection,
+    /// The app is killed when its claim is lost.
+    Kill,
+    /// A failed move returns to its release.
+    Pin,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Claim {
@@ -33,6 +57,8 @@ enum Claim {
     Held,
     /// The leader has freed it, and the command doesn't know yet.
     Expired,
+    /// The command knows.
+    Lost,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -41,6 +67,8 @@ struct Host {
     claim: Claim,
     task: Option<AppEffect>,
     is_running: bool,
+    /// Whether the app has got SIGKILL, so that only its exit remains to be noticed.
+    is_killed: bool,
     /// Whether the app runs the new release.
     is_new: bool,
     /// Whether the files are taken over, so that sidecars may run.
@@ -49,7 +77,7 @@ struct Host {
     /// Whether `--on-active` has begun, and `--on-standby` hasn't ended since.
     has_address: bool,
     has_round: bool,
-    /// Up to a crash loop.
+    /// Up to [`LOOPING`].
     failures: u8,
     has_failed_since_move: bool,
 }
@@ -63,6 +91,7 @@ struct World {
     last_move: Option<AppMove>,
     last_holder: usize,
     moves: u8,
+    futile_starts: u8,
     faults: u8,
     violation: Option<&'static str>,
 }
@@ -77,14 +106,17 @@ struct Scenario {
     max_faults: u8,
     is_timed: bool,
     has_sidecars: bool,
-    /// Whether the leader tells of ready standbys.
-    has_ready_standbys: bool,
-    /// Whether a failed move returns to its release.
-    has_pins: bool,
-    /// Whether a round lasts longer than the other timers.
-    has_rounds: bool,
-    /// Whether a restarted command heeds the marker.
-    has_markers: bool,
+    omitted: Option<Safeguard>,
+}
+
+impl Host {
+    fn has_claim(&self) -> bool {
+        matches!(self.claim, Claim::Held | Claim::Expired | Claim::Lost)
+    }
+
+    fn is_active(&self) -> bool {
+        self.is_running && !self.is_killed && self.claim != Claim::Expired
+    }
 }
 
 impl World {
@@ -112,7 +144,7 @@ impl World {
     fn perform(&mut self, n: usize, effects: Vec<AppEffect>) {
         for effect in effects {
             let mut host = self.hosts[n];
-            let has_claim = matches!(host.claim, Claim::Held | Claim::Expired);
+            let has_claim = host.has_claim();
             let is_protected = matches!(
                 host.task,
                 Some(AppEffect::Activate | AppEffect::Deactivate | AppEffect::Flush { .. })
@@ -146,10 +178,11 @@ impl World {
                 }
                 AppEffect::Prepare => self.require(!host.has_files, "files are taken over once"),
                 AppEffect::Resume => self.require(has_claim && host.has_files, "a restart keeps the files"),
+                AppEffect::Kill => host.is_killed = true,
                 AppEffect::Flush { .. } => host.has_files = false,
                 AppEffect::ReviewPin => self.releases[n].unpin(),
                 AppEffect::RecordExit(outcome) if outcome != StartOutcome::Stopped => {
-                    host.failures = 2.min(host.failures + 1);
+                    host.failures = LOOPING.min(host.failures + 1);
                     host.has_failed_since_move = self.target().is_some();
                 }
                 AppEffect::StartRound => host.has_round = true,
@@ -201,6 +234,10 @@ impl World {
 }
 
 impl Scenario {
+    fn has(&self, safeguard: Safeguard) -> bool {
+        self.omitted != Some(safeguard)
+    }
+
     /// The defect of the release that a node runs, or else of the node itself.
     fn defect(&self, world: &World, n: usize) -> Defect {
         if world.hosts[n].is_new { self.new_defect } else { self.defects[n] }
@@ -211,6 +248,39 @@ impl Scenario {
         match self.defects[n] {
             Defect::None => world.hosts[n].failures == 0 || world.is_deployed,
             defect => defect.lets_app_serve(),
+        }
+    }
+
+    /// Checks what must hold after each action of a node.
+    fn check_step(&self, before: &World, world: &mut World, n: usize) {
+        let host = world.hosts[n];
+        world.require(world.hosts.iter().filter(|host| host.is_active()).count() <= 1, "one active instance");
+        world.require(!host.is_running || host.has_claim(), "an app runs under a claim");
+        let is_healthy = host.machine.phase() == AppPhase::Healthy;
+        world.require(
+            !is_healthy || self.defect(world, n) != Defect::AddressTaken,
+            "only the app itself passes",
+        );
+        if !self.is_timed {
+            return;
+        }
+        let is_moving_out = world.last_move.as_ref().is_some_and(|last| last.stage == MoveStage::Out);
+        if is_moving_out && world.target() == Some(n) && host.machine.admits_requests() {
+            world.require(host.machine.responds(), "a move gives no request to a start that may fail");
+        }
+        world.require(world.moves <= MAX_MOVES, "moves are bounded");
+
+        // A loop that only starves another node's timer would end by itself.
+        let is_looping = host.is_running && !before.hosts[n].is_running && host.failures == LOOPING;
+        if is_looping
+            && (0..NODES).any(|any| self.can_serve(world, any))
+            && (0..NODES).all(|other| other == n || self.is_at_rest(world, other))
+        {
+            world.futile_starts += 1;
+            world.require(
+                world.futile_starts <= MAX_FUTILE_STARTS,
+                "no crash loop lasts if the app can serve",
+            );
         }
     }
 
@@ -239,7 +309,7 @@ impl Scenario {
     /// Starts a command in place of the one that has ended.
     fn restart(&self, world: &mut World, n: usize) {
         let Host { has_marker, has_address, .. } = world.hosts[n];
-        let (machine, effects) = AppMachine::start(self.policy, has_marker && self.has_markers);
+        let (machine, effects) = AppMachine::start(self.policy, has_marker && self.has(Safeguard::Marker));
         world.hosts[n] = Host { has_marker, has_address, ..Scenario::host(machine) };
         world.releases[n] = ReleaseHistory::new(world.releases[n].pinned().cloned());
         world.perform(n, effects);
@@ -251,6 +321,7 @@ impl Scenario {
             claim: Claim::None,
             task: None,
             is_running: false,
+            is_killed: false,
             is_new: false,
             has_files: false,
             has_marker: false,
@@ -261,13 +332,10 @@ impl Scenario {
         }
     }
 
-    fn enabled(&self, world: &World, actions: &[Action]) -> Vec<(usize, Action)> {
-        let all = actions.iter().flat_map(|action| (0..NODES).map(|n| (n, *action)));
-        all.filter(|(n, action)| self.apply(world, *n, *action).is_some()).collect()
-    }
-
-    fn is_at_rest(&self, world: &World) -> bool {
-        [&PROMPT[..], &TIMERS, &LONG_TIMERS].iter().all(|actions| self.enabled(world, actions).is_empty())
+    /// Whether a node has nothing to do, unless a fault occurs.
+    fn is_at_rest(&self, world: &World, n: usize) -> bool {
+        let mut actions = PROMPT.iter().chain(&TIMERS).chain(&LONG_TIMERS);
+        actions.all(|action| self.apply(world, n, *action).is_none())
     }
 
     /// The violated invariant, if any.
@@ -294,6 +362,7 @@ impl Model for Scenario {
             last_move: None,
             last_holder: 0,
             moves: 0,
+            futile_starts: 0,
             faults: 0,
             violation: None,
         };
@@ -302,26 +371,29 @@ impl Model for Scenario {
     }
 
     fn actions(&self, world: &World, actions: &mut Vec<Self::Action>) {
-        actions.extend(self.enabled(world, &PROMPT));
-        for timers in [&TIMERS[..], &LONG_TIMERS] {
-            if !self.is_timed || actions.is_empty() {
-                actions.extend(self.enabled(world, timers));
+        for group in [&PROMPT[..], &TIMERS, &LONG_TIMERS] {
+            actions.extend(self.possible(world, group));
+            if self.is_timed && actions.iter().any(|(n, action)| self.apply(world, *n, *action).is_some()) {
+                break;
             }
         }
         if world.faults < self.max_faults {
-            actions.extend(self.faults.iter().flat_map(|fault| (0..NODES).map(|n| (n, *fault))));
+            actions.extend(self.possible(world, self.faults));
         }
     }
 
     fn next_state(&self, world: &World, (n, action): Self::Action) -> Option<World> {
-        let faults = world.faults + u8::from(self.faults.contains(&action));
-        self.apply(&World { faults, ..world.clone() }, n, action)
+        if !self.faults.contains(&action) {
+            return self.apply(world, n, action);
+        }
+        self.apply(&World { faults: world.faults + 1, futile_starts: 0, ..world.clone() }, n, action)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![Property::always("the invariants hold", |scenario: &Scenario, world: &World| {
             world.violation.is_none()
-                && (scenario.violation_at_rest(world).is_none() || !scenario.is_at_rest(world))
+                && (scenario.violation_at_rest(world).is_none()
+                    || !(0..NODES).all(|n| scenario.is_at_rest(world, n)))
         })]
     }
 }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `workers` | starts the workers of `--file` |
 //! | `sidecar` | `--with`: jobs and workers that follow an app |
-//! | `driver`, `app` | perform the effects of [`quire_node_apps::machine`], which decides when the app starts and stops |
+//! | `driver`, `app` | observe and perform for [`quire_node_apps::machine`], which decides when the app starts and stops |
 //! | `address` | tells the app from another program at its address |
 //! | `role_hooks`, `probe` | `--on-active` and `--on-standby`; `--health` |
 //! | `child`, `group`, `signals` | one run of the app |

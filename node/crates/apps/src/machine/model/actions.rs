@@ -15,6 +15,7 @@ pub(super) enum Action {
     FinishWarmUp,
     ObserveVacancy,
     ShowDefect,
+    // Long timers.
     PassDeadline,
     TimeOutMove,
     // Faults.
@@ -36,96 +37,49 @@ pub(super) const LONG_TIMERS: [Action; 2] = [PassDeadline, TimeOutMove];
 pub(super) const FAULTS: [Action; 7] = [Kill, Stop, Interrupt, Crash, Expire, EndRound, MoveHere];
 
 impl Scenario {
+    /// Those of these actions that can happen, each with its node.
+    pub(super) fn possible(&self, world: &World, actions: &[Action]) -> Vec<(usize, Action)> {
+        let mut possible = Vec::new();
+        for &action in actions {
+            for n in 0..NODES {
+                if self.is_possible(world, n, action) {
+                    possible.push((n, action));
+                }
+            }
+        }
+        possible
+    }
+
+    fn is_possible(&self, world: &World, n: usize, action: Action) -> bool {
+        use AppEffect::{AwaitHandover, AwaitOffer, AwaitRestart, Terminate};
+        let host = &world.hosts[n];
+        let is_delay = matches!(host.task, Some(AwaitRestart | AwaitOffer | AwaitHandover));
+        match action {
+            Grant => host.claim == Claim::Requested && world.holder().is_none(),
+            NoticeExpiry => host.claim == Claim::Expired,
+            FinishTask => !is_delay && !matches!(host.task, None | Some(Terminate)),
+            FinishDelay => is_delay,
+            ExitOnSignal => matches!(host.task, Some(Terminate)),
+            ObserveVacancy => world.holder().is_none(),
+            AdvanceMove | TimeOutMove => world.target() == Some(n),
+            FinishWarmUp => self.defect(world, n) == Defect::WarmsUp && host.machine.had_start_errors(),
+            PassDeadline => self.is_timed && host.machine.next_deadline().is_some(),
+            ShowDefect | Crash => host.is_running,
+            Expire => host.claim == Claim::Held,
+            EndRound => host.has_round,
+            MoveHere | Deploy => host.machine.phase().stands_by() && world.last_move.is_none(),
+            Observe | Kill | Stop | Interrupt => true,
+        }
+    }
+
     /// The state after an action, if that is possible and changes anything.
     pub(super) fn apply(&self, before: &World, n: usize, action: Action) -> Option<World> {
-        let (mut world, host) = (before.clone(), before.hosts[n]);
-        let defect = self.defect(before, n);
-        let phase = host.machine.phase();
-        let is_delay = matches!(
-            host.task,
-            Some(AppEffect::AwaitRestart | AppEffect::AwaitOffer | AppEffect::AwaitHandover)
-        );
-        match action {
-            Grant if host.claim == Claim::Requested && world.holder().is_none() => {
-                let must_yield = host.machine.has_failed_to_start() && world.has_ready_standby(n);
-                world.target().map_or(!must_yield, |target| target == n).then_some(())?;
-                let origin =
-                    world.last_move.as_ref().map_or(StartOrigin::Other, |last| last.origin_on(n as u64));
-                if self.has_pins {
-                    world.releases[n].prepare(origin, &world.is_deployed);
-                }
-                world.hosts[n].claim = Claim::Held;
-                if self.is_timed {
-                    world.moves += u8::from(std::mem::replace(&mut world.last_holder, n) != n);
-                }
-                world.step(n, AppEvent::Granted);
-            }
-            NoticeExpiry if host.claim == Claim::Expired => world.step(n, AppEvent::ClaimLost),
-            ExitOnSignal if host.task == Some(AppEffect::Terminate) => self.exit(&mut world, n, true),
-            FinishTask if host.task == Some(AppEffect::Spawn) => world.step(n, defect.first_pass()?),
-            FinishTask | FinishDelay if is_delay == (action == FinishDelay) => {
-                let is_ok = match world.hosts[n].task.take()? {
-                    AppEffect::Terminate => return None,
-                    AppEffect::Activate => defect != Defect::Hook,
-                    AppEffect::Prepare => defect != Defect::Files,
-                    AppEffect::Deactivate => {
-                        (world.hosts[n].has_marker, world.hosts[n].has_address) = (false, false);
-                        true
-                    }
-                    _ => true,
-                };
-                world.step(n, AppEvent::Finished { is_ok });
-            }
-            Observe => self.observe(&mut world, n, false),
-            ObserveVacancy if world.holder().is_none() => self.observe(&mut world, n, true),
-            AdvanceMove => world.advance_move(n, Duration::ZERO)?,
-            TimeOutMove => world.advance_move(n, Duration::MAX)?,
-            ShowDefect if defect == Defect::Crashes && host.is_running => self.exit(&mut world, n, false),
-            ShowDefect if defect == Defect::Freezes && phase == AppPhase::Healthy => {
-                world.step(n, defect.show(true))
-            }
-            ShowDefect if phase == AppPhase::Starting && defect.first_pass().is_none() => {
-                world.step(n, defect.show(false));
-            }
-            FinishWarmUp
-                if defect == Defect::WarmsUp
-                    && phase == AppPhase::Starting
-                    && host.machine.had_start_errors() =>
-            {
-                world.step(n, Defect::None.first_pass()?);
-            }
-            PassDeadline if self.is_timed && host.machine.next_deadline().is_some() => {
-                world.step(n, AppEvent::DeadlinePassed);
-            }
-            Deploy if world.hosts[world.holder()?].machine.phase() == AppPhase::Healthy => {
-                world = self.apply(&world, n, MoveHere)?;
-                world.is_deployed = true;
-                world.releases.iter_mut().for_each(ReleaseHistory::unpin);
-            }
-            Kill => self.restart(&mut world, n),
-            Stop => world.step(n, AppEvent::Stop(Ending::Stopped)),
-            Interrupt => world.step(n, AppEvent::Stop(Ending::Retired)),
-            Crash if host.is_running => self.exit(&mut world, n, self.policy.has_health),
-            Expire if host.claim == Claim::Held => world.hosts[n].claim = Claim::Expired,
-            EndRound if host.has_round => {
-                world.hosts[n].has_round = false;
-                world.step(n, AppEvent::RoundOver);
-            }
-            MoveHere if phase.stands_by() && world.last_move.is_none() => {
-                let [from, to] = [world.holder()?, n].map(|node| MoveEnd { node: node as u64, failures: 0 });
-                world.last_move = Some(AppMove {
-                    id: 0,
-                    from,
-                    to,
-                    timeout_ms: 1,
-                    fails_fast: true,
-                    stage: MoveStage::Out,
-                    error: None,
-                });
-            }
-            _ => return None,
+        if !self.is_possible(before, n, action) {
+            return None;
         }
-        if !self.has_rounds {
+        let mut world = before.clone();
+        self.act(&mut world, n, action)?;
+        if !self.has(Safeguard::Rounds) {
             world.step(n, AppEvent::RoundOver);
         }
         let host = world.hosts[n];
@@ -138,21 +92,102 @@ impl Scenario {
             world.require(is_asked && world.faults > 0, "a failing app doesn't end its command");
             self.restart(&mut world, n);
         }
-        let is_unfenced = |host: &&Host| (host.is_running || host.has_address) && host.claim == Claim::Held;
-        world.require(world.hosts.iter().filter(is_unfenced).count() <= 1, "one active instance");
-        let has_claim = |host: &Host| matches!(host.claim, Claim::Held | Claim::Expired);
-        world.require(
-            world.hosts.iter().all(|host| !host.is_running || has_claim(host)),
-            "one active instance",
-        );
-        let is_on_trial = world.last_move.as_ref().is_some_and(|last| last.stage == MoveStage::Out);
-        if self.is_timed && is_on_trial && world.target() == Some(n) && host.machine.admits_requests() {
-            world.require(host.machine.responds(), "a move gives no request to a start that may fail");
+        if world == *before {
+            return None;
         }
-        let has_wrongly_passed = host.machine.phase() == AppPhase::Healthy && defect == Defect::AddressTaken;
-        world.require(!has_wrongly_passed, "no other program passes for the app");
-        world.require(world.moves <= MAX_MOVES, "moves are bounded");
-        (world != *before).then_some(world)
+        self.check_step(before, &mut world, n);
+        Some(world)
+    }
+
+    fn act(&self, world: &mut World, n: usize, action: Action) -> Option<()> {
+        match action {
+            Grant => self.grant(world, n)?,
+            NoticeExpiry => {
+                world.hosts[n].claim = Claim::Lost;
+                world.step(n, AppEvent::ClaimLost);
+                world.hosts[n].is_killed &= self.has(Safeguard::Kill);
+            }
+            FinishTask | FinishDelay => self.finish_task(world, n)?,
+            ExitOnSignal => self.exit(world, n, true),
+            Observe => self.observe(world, n, false),
+            ObserveVacancy => self.observe(world, n, true),
+            AdvanceMove => world.advance_move(n, Duration::ZERO)?,
+            TimeOutMove => world.advance_move(n, Duration::MAX)?,
+            ShowDefect => self.show_defect(world, n),
+            FinishWarmUp => world.step(n, Defect::None.first_pass()?),
+            PassDeadline => world.step(n, AppEvent::DeadlinePassed),
+            Kill => self.restart(world, n),
+            Stop => world.step(n, AppEvent::Stop(Ending::Stopped)),
+            Interrupt => world.step(n, AppEvent::Stop(Ending::Retired)),
+            Crash => self.exit(world, n, self.policy.has_health),
+            Expire => world.hosts[n].claim = Claim::Expired,
+            EndRound => {
+                world.hosts[n].has_round = false;
+                world.step(n, AppEvent::RoundOver);
+            }
+            MoveHere => {
+                let [from, to] = [world.holder()?, n].map(|node| MoveEnd { node: node as u64, failures: 0 });
+                let stage = MoveStage::Out;
+                world.last_move =
+                    Some(AppMove { id: 0, from, to, timeout_ms: 1, fails_fast: true, stage, error: None });
+            }
+            Deploy => {
+                if world.hosts[world.holder()?].machine.phase() != AppPhase::Healthy {
+                    return None;
+                }
+                world.is_deployed = true;
+                world.releases.iter_mut().for_each(ReleaseHistory::unpin);
+                self.act(world, n, MoveHere)?;
+            }
+        }
+        Some(())
+    }
+
+    fn grant(&self, world: &mut World, n: usize) -> Option<()> {
+        let must_yield = match world.target() {
+            Some(target) => target != n,
+            None => world.hosts[n].machine.has_failed_to_start() && world.has_ready_standby(n),
+        };
+        if must_yield {
+            return None;
+        }
+        let origin = world.last_move.as_ref().map_or(StartOrigin::Other, |last| last.origin_on(n as u64));
+        if self.has(Safeguard::Pin) {
+            world.releases[n].prepare(origin, &world.is_deployed);
+        }
+        world.hosts[n].claim = Claim::Held;
+        if self.is_timed && world.last_holder != n {
+            (world.last_holder, world.moves) = (n, world.moves + 1);
+        }
+        world.step(n, AppEvent::Granted);
+        Some(())
+    }
+
+    fn finish_task(&self, world: &mut World, n: usize) -> Option<()> {
+        let (defect, host) = (self.defect(world, n), &mut world.hosts[n]);
+        let event = match host.task.take()? {
+            AppEffect::Spawn => defect.first_pass()?,
+            AppEffect::Activate => AppEvent::Finished { is_ok: defect != Defect::Hook },
+            AppEffect::Prepare => AppEvent::Finished { is_ok: defect != Defect::Files },
+            AppEffect::Deactivate => {
+                (host.has_marker, host.has_address) = (false, false);
+                AppEvent::Finished { is_ok: true }
+            }
+            _ => AppEvent::Finished { is_ok: true },
+        };
+        world.step(n, event);
+        Some(())
+    }
+
+    fn show_defect(&self, world: &mut World, n: usize) {
+        match (self.defect(world, n), world.hosts[n].machine.phase()) {
+            (Defect::Crashes, _) => self.exit(world, n, false),
+            (Defect::Freezes, AppPhase::Healthy) => world.step(n, Defect::Freezes.show(true)),
+            (defect, AppPhase::Starting) if defect.first_pass().is_none() => {
+                world.step(n, defect.show(false))
+            }
+            _ => {}
+        }
     }
 
     fn observe(&self, world: &mut World, n: usize, is_vacant: bool) {
@@ -168,12 +203,16 @@ impl Scenario {
         let asks = world.releases[n].pinned().is_some()
             || machine.has_failed_to_start() && machine.had_start_errors();
         let passed = if asks && world.target().is_none() { world.passed_elsewhere(n) } else { None };
+        let detects_loops = self.has(Safeguard::CrashLoopDetection);
+        let has_standby = (0..NODES).any(|other| other != n && world.hosts[other].claim == Claim::Requested);
         let observation = AppObservation {
             holder: Whereabouts::of(world.holder().map(|id| id as u64), n as u64),
             is_vacant,
             destination,
-            has_standby: (0..NODES).any(|other| other != n && world.hosts[other].claim == Claim::Requested),
-            has_ready_standby: self.has_ready_standbys && world.has_ready_standby(n),
+            has_standby,
+            has_ready_standby: detects_loops
+                && self.has(Safeguard::ReadyStandbys)
+                && world.has_ready_standby(n),
             has_passed_elsewhere: passed.is_some(),
             had_errors_elsewhere: passed.is_some_and(|holder| holder.had_start_errors()),
             deploys: world.is_deployed.into(),
@@ -183,8 +222,9 @@ impl Scenario {
 
     fn exit(&self, world: &mut World, n: usize, is_success: bool) {
         let host = &mut world.hosts[n];
-        (host.is_running, host.is_new, host.task) = (false, false, None);
-        let (recent_failures, has_sidecars) = (host.failures.into(), self.has_sidecars);
+        (host.is_running, host.is_killed, host.is_new, host.task) = (false, false, false, None);
+        let recent_failures = if self.has(Safeguard::CrashLoopDetection) { host.failures.into() } else { 0 };
+        let has_sidecars = self.has_sidecars;
         let exit = AppExit::Ended { is_success, recent_failures, is_server: true, has_sidecars };
         world.step(n, AppEvent::Exited(exit));
     }

@@ -13,10 +13,7 @@ fn scenario(defects: [Defect; NODES], restarts: bool, max_faults: u8, is_timed: 
         max_faults: max_faults + u8::from(is_long),
         is_timed,
         has_sidecars: false,
-        has_ready_standbys: true,
-        has_pins: true,
-        has_rounds: true,
-        has_markers: true,
+        omitted: None,
     }
 }
 
@@ -49,6 +46,14 @@ fn an_app_leaves_a_node_on_which_another_program_has_its_address() {
 #[ignore = "slow"]
 fn an_app_serves_again_after_any_fault() {
     check_differing_nodes(1);
+}
+
+#[test]
+fn one_instance_is_active_when_a_claim_expires() {
+    assert_eq!(
+        Scenario { faults: &[Action::Expire], ..scenario([Defect::None; NODES], true, 1, false) }.check(),
+        None
+    );
 }
 
 #[test]
@@ -93,15 +98,26 @@ fn an_app_without_a_health_check_that_starts_nowhere_comes_to_rest() {
 
 #[test]
 fn removed_safeguards_have_counterexamples() {
-    let without_markers = Scenario { has_markers: false, ..scenario([Defect::None; NODES], true, 1, false) };
-    assert_eq!(without_markers.check(), Some("hooks alternate"));
-    let without_rounds = Scenario { has_rounds: false, ..scenario([Defect::Crashes; NODES], false, 0, true) };
-    assert_eq!(without_rounds.check(), Some("moves are bounded"));
-    let one_broken = scenario([Defect::RespondsWithErrors, Defect::None, Defect::None], true, 0, true);
+    let without = |safeguard, scenario| Scenario { omitted: Some(safeguard), ..scenario }.check();
+    let sound = scenario([Defect::None; NODES], true, 1, false);
+    let one_with = |defect| scenario([defect, Defect::None, Defect::None], true, 0, true);
+    assert_eq!(without(Safeguard::Marker, sound), Some("hooks alternate"));
     assert_eq!(
-        Scenario { has_ready_standbys: false, ..one_broken }.check(),
+        without(Safeguard::Kill, Scenario { faults: &[Action::Expire], ..sound }),
+        Some("one active instance")
+    );
+    assert_eq!(
+        without(Safeguard::Rounds, scenario([Defect::Crashes; NODES], false, 0, true)),
+        Some("moves are bounded")
+    );
+    assert_eq!(
+        without(Safeguard::ReadyStandbys, one_with(Defect::RespondsWithErrors)),
         Some("the app serves if it can")
     );
-    let without_pins = Scenario { has_pins: false, ..deploy(Defect::RespondsWithErrors) };
-    assert_eq!(without_pins.check(), Some("the app serves if it can"));
+    let with_worker = Scenario { has_sidecars: true, ..one_with(Defect::Crashes) };
+    assert_eq!(
+        without(Safeguard::CrashLoopDetection, with_worker),
+        Some("no crash loop lasts if the app can serve")
+    );
+    assert_eq!(without(Safeguard::Pin, deploy(Defect::RespondsWithErrors)), Some("the app serves if it can"));
 }
