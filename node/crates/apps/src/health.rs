@@ -3,6 +3,9 @@
 //! A start lasts until its first pass, or [`START_TIMEOUT`]. Meanwhile no response and the statuses 502 to 504 mean that the
 //! app is starting. Any other status is an error, and so is another program at the app's address. Three in a row fail the
 //! start, however it came about.
+//!
+//! Some apps respond with errors while they *warm up*. If a release's last pass on a machine has followed errors, they fail
+//! its start there only after [`START_TIMEOUT`]. A pass without errors excuses none, as the machine may have broken since.
 
 use crate::probe::{AppProbe, HealthFailure, PROBE_TIMEOUT};
 use std::time::Duration;
@@ -47,6 +50,8 @@ pub enum ProbeVerdict {
 /// The probes of one run. Times are the app's uptime.
 #[derive(Debug, Default)]
 pub struct ProbeHistory {
+    /// Whether the release is known to warm up with errors.
+    warms_up: bool,
     /// `None` during the start.
     last_pass: Option<Duration>,
     last_probe: Duration,
@@ -60,6 +65,11 @@ pub struct ProbeHistory {
 }
 
 impl ProbeHistory {
+    /// Begins a run of a release that is, or isn't, known to warm up with errors.
+    pub fn new(warms_up: bool) -> ProbeHistory {
+        ProbeHistory { warms_up, ..ProbeHistory::default() }
+    }
+
     /// Records a probe.
     pub fn record(&mut self, probe: &AppProbe) -> ProbeVerdict {
         // A longer gap means that the machine was paused.
@@ -117,7 +127,9 @@ impl ProbeHistory {
             HealthFailure::Status(_) | HealthFailure::AddressTaken(_) => true,
         };
         self.errors = if is_error { self.errors.saturating_add(1) } else { 0 };
-        if self.errors >= MAX_START_ERRORS {
+        let is_warm_up =
+            self.warms_up && matches!(failure, HealthFailure::Status(_)) && probe.uptime < START_TIMEOUT;
+        if self.errors >= MAX_START_ERRORS && !is_warm_up {
             return if probe.waits.is_excuse() { ProbeVerdict::Failing } else { ProbeVerdict::Broken };
         }
         if probe.uptime >= START_TIMEOUT {
@@ -190,6 +202,16 @@ mod tests {
         let verdicts = errors.map(|error| history.record(&failed(0, error, false)));
         assert_eq!(verdicts, [Tolerated, Tolerated, Broken]);
         assert_eq!(history.record(&failed(0, ERROR, true)), Failing);
+    }
+
+    #[test]
+    fn a_known_warm_up_lasts_until_the_timeout_but_excuses_no_taken_address() {
+        assert_eq!(
+            changes(&mut ProbeHistory::new(true), 0..400, ERROR, false),
+            [(0, Tolerated), (300, Broken)]
+        );
+        let taken = HealthFailure::AddressTaken(String::new());
+        assert_eq!(changes(&mut ProbeHistory::new(true), 0..10, taken, false), [(0, Tolerated), (4, Broken)]);
     }
 
     #[test]

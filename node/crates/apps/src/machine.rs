@@ -282,7 +282,7 @@ impl AppMachine {
                 if self.has_failed_to_start {
                     (self.has_failed_to_start, self.defers) = (false, false);
                 }
-                self.enter(AppPhase::Healthy, AppEffect::RecordPass)
+                self.enter(AppPhase::Healthy, AppEffect::RecordPass { warms_up: self.had_start_errors })
             }
             ProbeVerdict::Broken => {
                 self.has_failed_to_start = true;

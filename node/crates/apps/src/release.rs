@@ -102,6 +102,11 @@ impl<R: Clone + PartialEq> ReleaseHistory<R> {
         self.pinned.as_ref()
     }
 
+    /// The release of the last start.
+    pub fn started(&self) -> Option<&R> {
+        self.started.as_ref()
+    }
+
     /// Before a start: pins the last release if the app returns from a move.
     pub fn prepare(&mut self, origin: StartOrigin, deployed: &R) {
         if origin == StartOrigin::Return

@@ -1,5 +1,7 @@
 //! One rule judges each start, whether a move, a failover or a restart has caused it.
 
+mod restarts;
+
 use super::deploys::under_load;
 use super::*;
 use quire_tests::KillOnDrop;

@@ -31,7 +31,10 @@ pub enum AppEffect {
     /// Start the app. Task: probe it.
     Spawn,
     /// Remember that this start has passed.
-    RecordPass,
+    RecordPass {
+        /// Whether its release [warms up](crate::health) with errors.
+        warms_up: bool,
+    },
     /// Task: wait for the app's requests.
     Drain,
     /// Send SIGTERM, and later SIGKILL. Cancels the task.

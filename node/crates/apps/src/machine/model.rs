@@ -48,6 +48,10 @@ enum Safeguard {
     Kill,
     /// A failed move returns to its release.
     Pin,
+    /// A machine remembers that a release warms up with errors.
+    WarmUp,
+    /// Such errors fail a start in the end.
+    WarmUpTimeout,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -74,6 +78,8 @@ struct Host {
     /// Whether the files are taken over, so that sidecars may run.
     has_files: bool,
     has_marker: bool,
+    /// The release whose last pass here has followed errors, like `is_new`.
+    warms_up: Option<bool>,
     /// Whether `--on-active` has begun, and `--on-standby` hasn't ended since.
     has_address: bool,
     has_round: bool,
@@ -106,6 +112,8 @@ struct Scenario {
     max_faults: u8,
     is_timed: bool,
     has_sidecars: bool,
+    /// Whether the old release has warmed up with errors on each node before.
+    has_warmed_up: bool,
     omitted: Option<Safeguard>,
 }
 
@@ -178,6 +186,7 @@ impl World {
                 }
                 AppEffect::Prepare => self.require(!host.has_files, "files are taken over once"),
                 AppEffect::Resume => self.require(has_claim && host.has_files, "a restart keeps the files"),
+                AppEffect::RecordPass { warms_up } => host.warms_up = warms_up.then_some(host.is_new),
                 AppEffect::Kill => host.is_killed = true,
                 AppEffect::Flush { .. } => host.has_files = false,
                 AppEffect::ReviewPin => self.releases[n].unpin(),
@@ -196,7 +205,7 @@ impl World {
                 | AppEffect::MarkRequired
                 | AppEffect::ReviewPin
                 | AppEffect::StartRound => host.task,
-                AppEffect::RecordPass => None,
+                AppEffect::RecordPass { .. } => None,
                 task => Some(task),
             };
             self.hosts[n] = host;
@@ -268,6 +277,9 @@ impl Scenario {
         if is_moving_out && world.target() == Some(n) && host.machine.admits_requests() {
             world.require(host.machine.responds(), "a move gives no request to a start that may fail");
         }
+        if self.defect(world, n) == Defect::WarmsUp && host.warms_up == Some(host.is_new) {
+            world.require(!host.machine.is_given_up(), "a known warm-up isn't stopped");
+        }
         world.require(world.moves <= MAX_MOVES, "moves are bounded");
 
         // A loop that only starves another node's timer would end by itself.
@@ -308,9 +320,9 @@ impl Scenario {
 
     /// Starts a command in place of the one that has ended.
     fn restart(&self, world: &mut World, n: usize) {
-        let Host { has_marker, has_address, .. } = world.hosts[n];
+        let Host { has_marker, has_address, warms_up, .. } = world.hosts[n];
         let (machine, effects) = AppMachine::start(self.policy, has_marker && self.has(Safeguard::Marker));
-        world.hosts[n] = Host { has_marker, has_address, ..Scenario::host(machine) };
+        world.hosts[n] = Host { has_marker, has_address, warms_up, ..Scenario::host(machine) };
         world.releases[n] = ReleaseHistory::new(world.releases[n].pinned().cloned());
         world.perform(n, effects);
     }
@@ -325,6 +337,7 @@ impl Scenario {
             is_new: false,
             has_files: false,
             has_marker: false,
+            warms_up: None,
             has_address: false,
             has_round: false,
             failures: 0,
@@ -354,7 +367,8 @@ impl Model for Scenario {
     type Action = (usize, Action);
 
     fn init_states(&self) -> Vec<World> {
-        let hosts = [Scenario::host(AppMachine::start(self.policy, false).0); NODES];
+        let host = Scenario::host(AppMachine::start(self.policy, false).0);
+        let hosts = [Host { warms_up: self.has_warmed_up.then_some(false), ..host }; NODES];
         let mut world = World {
             hosts,
             is_deployed: false,

@@ -10,6 +10,7 @@
 
 use super::pin::PinFile;
 use super::program;
+use super::warm_up::WarmUpFile;
 use crate::cluster::identity;
 use crate::config::RunConfig;
 use crate::databases::paths::{AppPath, follow, is_unreadable};
@@ -164,6 +165,8 @@ pub(super) struct Deployment {
     /// `None` without `--single`.
     pin_file: Option<PinFile>,
     pin_fault: Option<RaisedFault>,
+    /// `None` without `--health`.
+    warm_up_file: Option<WarmUpFile>,
     /// For a worker or a job: the pin of its app.
     app_pin: Option<PinnedRelease<AppRelease>>,
     pub state: watch::Sender<DeploymentState>,
@@ -198,6 +201,10 @@ impl Deployment {
             history: ReleaseHistory::new(pinned),
             pin_file,
             pin_fault: None,
+            warm_up_file: args
+                .health
+                .as_ref()
+                .map(|_| WarmUpFile::new(&identity::describe(args).app, data_dir)),
             app_pin,
             state: watch::Sender::default(),
             former: Vec::new(),
@@ -311,6 +318,21 @@ impl Deployment {
             file.store(Some(pinned));
         }
         pinned.earlier.clone()
+    }
+
+    /// Whether the release of the last start is known to warm up with errors.
+    pub(super) fn warms_up(&self) -> bool {
+        self.warm_up_file
+            .as_ref()
+            .zip(self.history.started())
+            .is_some_and(|(file, release)| file.names(release))
+    }
+
+    /// Remembers whether the last start has passed after errors. Blocks.
+    pub(super) fn record_pass(&self, warms_up: bool) {
+        if let Some(file) = &self.warm_up_file {
+            file.store(if warms_up { self.history.started() } else { None });
+        }
     }
 
     /// Ends the pin if this start on another machine shows that the deployed release works. Blocks.

@@ -130,6 +130,17 @@ impl<'a> Launcher<'a> {
         spawn_blocking(move || lock(&deployment).refresh(origin)).await?
     }
 
+    /// See [`Deployment::warms_up`].
+    pub(super) fn warms_up(&self) -> bool {
+        lock(&self.deployment).warms_up()
+    }
+
+    /// Calls [`Deployment::record_pass`] in the background.
+    pub(super) fn record_pass(&self, warms_up: bool) {
+        let deployment = self.deployment.clone();
+        spawn_blocking(move || lock(&deployment).record_pass(warms_up));
+    }
+
     /// Calls [`Deployment::record_pass_elsewhere`] in the background.
     pub(crate) fn record_pass_elsewhere(&self, passed: PassedStart) {
         let deployment = self.deployment.clone();

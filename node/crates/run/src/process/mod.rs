@@ -11,7 +11,7 @@
 //! | `state`, `orphans` | why a run ends, and the processes that the app leaves behind |
 //! | `launcher`, `diagnosis` | start the app, and explain why it can't write |
 //! | `deployment`, `pin` | the working directory and the environment of each start |
-//! | `marker` | the names of the files in which a machine remembers something of an app |
+//! | `marker`, `warm_up` | the files in which a machine remembers something of an app |
 //! | `local_servers` | names a server beside the app, whose state a failover loses |
 //! | `program` | checks that a program can be executed |
 //! | `hooks` | makes the app's runtime load the extension, or decides that the app needs a supervisor |
@@ -35,4 +35,5 @@ mod role_hooks;
 pub(crate) mod sidecar;
 pub(crate) mod signals;
 pub(crate) mod state;
+mod warm_up;
 pub(crate) mod workers;

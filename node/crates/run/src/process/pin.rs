@@ -5,14 +5,7 @@
 
 use super::marker;
 use anyhow::ensure;
-use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
-use nix::unistd::geteuid;
 use quire_node_apps::release::{AppRelease, PinnedRelease};
-use quire_node_util::files::is_absent;
-use quire_node_util::user_files;
-use std::fs::File;
-use std::io::{BufReader, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 const VERSION: u32 = 1;
@@ -33,13 +26,8 @@ impl PinFile {
     }
 
     fn read(&self) -> anyhow::Result<Option<PinnedRelease<AppRelease>>> {
-        let file = match File::options().read(true).custom_flags(O_NOFOLLOW | O_NONBLOCK).open(&self.0) {
-            Err(error) if is_absent(&error) => return Ok(None),
-            opened => opened?,
-        };
-        // The apps of other users can create files in this directory.
-        ensure!(file.metadata()?.uid() == geteuid().as_raw(), "it belongs to another user");
-        let (version, pinned): (u32, _) = serde_json::from_reader(BufReader::new(file))?;
+        let Some(content) = marker::read_private(&self.0)? else { return Ok(None) };
+        let (version, pinned): (u32, _) = serde_json::from_slice(&content)?;
         ensure!(version == VERSION, "it has version {version}, and this Quire reads {VERSION}");
         Ok(Some(pinned))
     }
@@ -54,23 +42,15 @@ impl PinFile {
     }
 
     fn write(&self, pinned: Option<&PinnedRelease<AppRelease>>) -> anyhow::Result<()> {
-        match pinned {
-            Some(pinned) => {
-                let partial = user_files::partial(&self.0);
-                let mut file = user_files::create_temporary(&partial)?;
-                file.write_all(&serde_json::to_vec(&(VERSION, pinned))?)?;
-                file.sync_all()?;
-                user_files::rename(&partial, &self.0)?;
-            }
-            None => user_files::remove(&self.0)?,
-        }
-        Ok(user_files::sync_parent(&self.0)?)
+        let content = pinned.map(|pinned| serde_json::to_vec(&(VERSION, pinned))).transpose()?;
+        marker::write_private(&self.0, content.as_deref())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::os::unix::fs::MetadataExt as _;
 
     #[test]
     fn version_1_is_read_and_written_privately() {

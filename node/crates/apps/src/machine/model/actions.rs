@@ -1,6 +1,8 @@
 //! What can happen to the world.
 
+use super::defect::{LAST_PROBES, LATER_PROBES};
 use super::*;
+use std::ops::Range;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Action {
@@ -17,6 +19,7 @@ pub(super) enum Action {
     ShowDefect,
     // Long timers.
     PassDeadline,
+    TimeOutWarmUp,
     TimeOutMove,
     // Faults.
     Kill,
@@ -33,7 +36,7 @@ use Action::*;
 pub(super) const PROMPT: [Action; 6] = [Grant, NoticeExpiry, FinishTask, ExitOnSignal, Observe, AdvanceMove];
 pub(super) const TIMERS: [Action; 4] = [FinishDelay, FinishWarmUp, ObserveVacancy, ShowDefect];
 /// These take longer than all others.
-pub(super) const LONG_TIMERS: [Action; 2] = [PassDeadline, TimeOutMove];
+pub(super) const LONG_TIMERS: [Action; 3] = [PassDeadline, TimeOutWarmUp, TimeOutMove];
 pub(super) const FAULTS: [Action; 7] = [Kill, Stop, Interrupt, Crash, Expire, EndRound, MoveHere];
 
 impl Scenario {
@@ -64,7 +67,12 @@ impl Scenario {
             AdvanceMove | TimeOutMove => world.target() == Some(n),
             FinishWarmUp => self.defect(world, n) == Defect::WarmsUp && host.machine.had_start_errors(),
             PassDeadline => self.is_timed && host.machine.next_deadline().is_some(),
+            // The history of probes isn't part of the state, so earlier ones would take this verdict back.
+            ShowDefect if host.machine.verdict() == Some(ProbeVerdict::Broken) && self.has_warmed_up => false,
             ShowDefect | Crash => host.is_running,
+            TimeOutWarmUp => {
+                self.has(Safeguard::WarmUpTimeout) && self.defect(world, n) == Defect::RespondsWithErrors
+            }
             Expire => host.claim == Claim::Held,
             EndRound => host.has_round,
             MoveHere | Deploy => host.machine.phase().stands_by() && world.last_move.is_none(),
@@ -113,7 +121,8 @@ impl Scenario {
             ObserveVacancy => self.observe(world, n, true),
             AdvanceMove => world.advance_move(n, Duration::ZERO)?,
             TimeOutMove => world.advance_move(n, Duration::MAX)?,
-            ShowDefect => self.show_defect(world, n),
+            ShowDefect => self.show_defect(world, n, LATER_PROBES),
+            TimeOutWarmUp => self.show_defect(world, n, LAST_PROBES),
             FinishWarmUp => world.step(n, Defect::None.first_pass()?),
             PassDeadline => world.step(n, AppEvent::DeadlinePassed),
             Kill => self.restart(world, n),
@@ -179,12 +188,14 @@ impl Scenario {
         Some(())
     }
 
-    fn show_defect(&self, world: &mut World, n: usize) {
-        match (self.defect(world, n), world.hosts[n].machine.phase()) {
+    fn show_defect(&self, world: &mut World, n: usize, seconds: Range<u64>) {
+        let (defect, host) = (self.defect(world, n), world.hosts[n]);
+        let warms_up = self.has(Safeguard::WarmUp) && host.warms_up == Some(host.is_new);
+        match (defect, host.machine.phase()) {
             (Defect::Crashes, _) => self.exit(world, n, false),
-            (Defect::Freezes, AppPhase::Healthy) => world.step(n, Defect::Freezes.show(true)),
-            (defect, AppPhase::Starting) if defect.first_pass().is_none() => {
-                world.step(n, defect.show(false))
+            (Defect::Freezes, AppPhase::Healthy) => world.step(n, defect.show(true, warms_up, seconds)),
+            (_, AppPhase::Starting) if defect.first_pass().is_none() => {
+                world.step(n, defect.show(false, warms_up, seconds));
             }
             _ => {}
         }

@@ -5,9 +5,10 @@ use crate::machine::AppEvent;
 use crate::probe::{AddressCheck, AddressOwner, AppProbe, HealthFailure};
 use std::ops::Range;
 
-/// The uptimes of a probe that a sound start passes, and of those that show a defect.
+/// The uptimes of a probe that a sound start passes, of those that show a defect, and of those after the start's timeout.
 const FIRST_PROBE: Range<u64> = 4..5;
-const LATER_PROBES: Range<u64> = 6..46;
+pub(super) const LATER_PROBES: Range<u64> = 6..46;
+pub(super) const LAST_PROBES: Range<u64> = 300..340;
 /// Slow probes make for few steps.
 const PROBE_SECONDS: usize = 7;
 
@@ -40,12 +41,12 @@ impl Defect {
     }
 
     /// The event of the last probe, once the app has had this defect for a while.
-    pub(super) fn show(self, has_passed: bool) -> AppEvent {
-        let mut history = ProbeHistory::default();
+    pub(super) fn show(self, has_passed: bool, warms_up: bool, seconds: Range<u64>) -> AppEvent {
+        let mut history = ProbeHistory::new(warms_up);
         if has_passed {
             Defect::None.probe(&mut history, FIRST_PROBE);
         }
-        self.probe(&mut history, LATER_PROBES)
+        self.probe(&mut history, seconds)
     }
 
     fn probe(self, history: &mut ProbeHistory, seconds: Range<u64>) -> AppEvent {

@@ -13,6 +13,7 @@ fn scenario(defects: [Defect; NODES], restarts: bool, max_faults: u8, is_timed: 
         max_faults: max_faults + u8::from(is_long),
         is_timed,
         has_sidecars: false,
+        has_warmed_up: false,
         omitted: None,
     }
 }
@@ -20,6 +21,17 @@ fn scenario(defects: [Defect; NODES], restarts: bool, max_faults: u8, is_timed: 
 /// A release with this defect is deployed on all nodes, and the app is moved.
 fn deploy(new_defect: Defect) -> Scenario {
     Scenario { new_defect, faults: &[Action::Deploy], ..scenario([Defect::None; NODES], true, 1, true) }
+}
+
+/// The app crashes once.
+fn crash(defects: [Defect; NODES]) -> Scenario {
+    Scenario { faults: &[Action::Crash], max_faults: 1, ..scenario(defects, true, 0, true) }
+}
+
+/// An app that used to warm up with errors now has them for ever on the first node.
+fn endless_warm_up() -> Scenario {
+    let defects = [Defect::RespondsWithErrors, Defect::None, Defect::None];
+    Scenario { has_warmed_up: true, ..scenario(defects, true, 0, true) }
 }
 
 fn check_differing_nodes(max_faults: u8) {
@@ -54,6 +66,12 @@ fn one_instance_is_active_when_a_claim_expires() {
         Scenario { faults: &[Action::Expire], ..scenario([Defect::None; NODES], true, 1, false) }.check(),
         None
     );
+}
+
+#[test]
+fn a_known_warm_up_may_finish_but_not_last_for_ever() {
+    assert_eq!(crash([Defect::WarmsUp; NODES]).check(), None);
+    assert_eq!(endless_warm_up().check(), None);
 }
 
 #[test]
@@ -120,4 +138,9 @@ fn removed_safeguards_have_counterexamples() {
         Some("no crash loop lasts if the app can serve")
     );
     assert_eq!(without(Safeguard::Pin, deploy(Defect::RespondsWithErrors)), Some("the app serves if it can"));
+    assert_eq!(
+        without(Safeguard::WarmUp, crash([Defect::WarmsUp; NODES])),
+        Some("a known warm-up isn't stopped")
+    );
+    assert_eq!(without(Safeguard::WarmUpTimeout, endless_warm_up()), Some("the app serves if it can"));
 }

@@ -6,6 +6,7 @@ use crate::cluster::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF};
 use crate::files;
 use crate::process::child::RunningApp;
 use crate::process::sidecar;
+use quire_node_apps::health::ProbeHistory;
 use quire_node_apps::machine::{AppEffect, AppEvent, AppExit, SpawnedApp, StartOutcome};
 use quire_node_apps::{Ending, ExitCause, ExitRecord};
 use quire_node_engine::runtime::clock::unix_millis;
@@ -60,7 +61,10 @@ impl<'a> Driver<'a> {
                 }
                 // The loop calls `spawn`, which has to await.
                 AppEffect::Spawn => {}
-                AppEffect::RecordPass => app.record_pass(),
+                AppEffect::RecordPass { warms_up } => {
+                    app.record_pass();
+                    app.launcher.record_pass(warms_up);
+                }
                 AppEffect::Drain => self.wait_for(app.drain()),
                 AppEffect::Terminate => {
                     self.task = None;
@@ -182,6 +186,7 @@ impl<'a> Driver<'a> {
         match RunningApp::spawn(app.args, &app.launcher, self.start.claim) {
             Ok(process) => {
                 self.start.process = Some(process);
+                self.start.probes = ProbeHistory::new(app.launcher.warms_up());
                 self.update_report(|report| report.since = Some(unix_millis()));
                 self.probe(Duration::ZERO);
                 let deploys = app.launcher.deployed.borrow().deploys;
