@@ -23,7 +23,8 @@
 //!
 //! **Starts.** A start *fails* if the app exits before its first pass, or is [`ProbeVerdict::Broken`]. The app then goes to a
 //! ready standby, which this node isn't until the app passes here or there is a reason to retry. Without one, it keeps running or
-//! is restarted. During a move, the leader sees the same failure, and names the origin as that standby.
+//! is restarted. During a move, the leader sees the same failure, and names the origin as that standby. A failed start of a
+//! pinned release says nothing about the deployed one, so that is started next.
 //!
 //! **Restarts.** A restart takes a new claim, which waits for the sidecars, and ensures that all transactions of the last
 //! start are decided. If there are sidecars, it keeps the claim instead, and goes from the exit to `Restarting` and
@@ -82,6 +83,7 @@ enum Hook {
 /// The app's process, from its spawn to its exit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Process {
+    is_pinned: bool,
     /// The verdict of the start's last probe.
     verdict: Option<ProbeVerdict>,
     /// Whether the start has outlasted [`HOLD_TIMEOUT`].
@@ -217,7 +219,7 @@ impl AppMachine {
             (AppEvent::ClaimLost | AppEvent::Evicted, _) => self.evict(),
             (AppEvent::Finished { is_ok }, _) => self.finish(is_ok),
             (AppEvent::Spawned(spawned), Starting) => {
-                self.process = Some(Process::default());
+                self.process = Some(Process { is_pinned: spawned.is_pinned, ..Process::default() });
                 (self.deploys, self.had_start_errors) = (spawned.deploys, false);
                 Vec::new()
             }
@@ -284,6 +286,7 @@ impl AppMachine {
                 }
                 self.enter(AppPhase::Healthy, AppEffect::RecordPass { warms_up: self.had_start_errors })
             }
+            ProbeVerdict::Broken if process.is_pinned => self.give_up(),
             ProbeVerdict::Broken => {
                 self.has_failed_to_start = true;
                 // A move may give the app more time.
@@ -446,7 +449,7 @@ impl AppMachine {
 
     fn exit(&mut self, exit: AppExit) -> Vec<AppEffect> {
         let has_health = self.policy.has_health;
-        let Process { verdict, is_given_up, .. } = self.process.take().unwrap_or_default();
+        let Process { verdict, is_pinned, is_given_up, .. } = self.process.take().unwrap_or_default();
         let has_passed = verdict == Some(ProbeVerdict::Passed);
         let failure = if has_passed { StartOutcome::Crash } else { StartOutcome::FailedStart };
         let mut effects = Vec::new();
@@ -465,8 +468,14 @@ impl AppMachine {
                 self.next = Some(Next::End(if is_server { Ending::Stopped } else { Ending::Retired }));
             }
             (None, AppExit::Ended { recent_failures, has_sidecars, .. }) => {
-                self.has_failed_to_start = !has_passed;
-                let next = self.after_failure(is_given_up, recent_failures + 1 >= CRASH_LOOP_FAILURES);
+                let next = if is_pinned && !has_passed {
+                    (self.has_failed_to_start, self.defers) = (false, false);
+                    effects.push(AppEffect::DropPin);
+                    Next::Restart
+                } else {
+                    self.has_failed_to_start = !has_passed;
+                    self.after_failure(is_given_up, recent_failures + 1 >= CRASH_LOOP_FAILURES)
+                };
                 let defers = next == Next::Offer && (has_health || self.has_failed_to_start);
                 effects.extend(self.fail(failure, next, defers));
                 if next == Next::Restart && has_sidecars {

@@ -2,6 +2,7 @@
 //!
 //! A start normally uses what is deployed. But a failed move returns to the release that it has left, as the deployed one may
 //! be why it has failed. The machine *pins* that release until another one is deployed, or until the deployed one has passed elsewhere.
+//! It also drops the pin if a start of it fails: the deployed release may have migrated the database, or replaced the code in place.
 //!
 //! If the origin's command is restarted during a move, the app returns to the deployed release.
 
@@ -121,6 +122,11 @@ impl<R: Clone + PartialEq> ReleaseHistory<R> {
     /// Records a start.
     pub fn record_start(&mut self, release: R) {
         self.started = Some(release);
+    }
+
+    /// After a failed start of the pinned release: a return that is still under way must not pin it again.
+    pub fn forget_start(&mut self) {
+        self.started = None;
     }
 
     /// Lets starts use the deployed release again.

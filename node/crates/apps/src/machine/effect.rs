@@ -52,6 +52,8 @@ pub enum AppEffect {
     MarkRequired,
     /// End the pin, if the start that has passed elsewhere [allows that](crate::release::PinnedRelease::is_ended_by).
     ReviewPin,
+    /// End the pin, as its release has failed to start.
+    DropPin,
     /// Task: the backoff before a restart on this node.
     AwaitRestart,
     /// Task: the backoff in which other nodes can take the claim.

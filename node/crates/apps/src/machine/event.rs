@@ -28,6 +28,8 @@ pub enum AppExit {
 pub struct SpawnedApp {
     /// See [`AppObservation::deploys`].
     pub deploys: u64,
+    /// Whether its release is [pinned](crate::release).
+    pub is_pinned: bool,
 }
 
 /// An input of [`AppMachine`](super::AppMachine).

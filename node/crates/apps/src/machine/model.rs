@@ -48,6 +48,8 @@ enum Safeguard {
     Kill,
     /// A failed move returns to its release.
     Pin,
+    /// The machine is told that a start is pinned, and so drops a pin that fails.
+    DropPin,
     /// A machine remembers that a release warms up with errors.
     WarmUp,
     /// Such errors fail a start in the end.
@@ -93,6 +95,8 @@ struct World {
     hosts: [Host; NODES],
     /// Whether the new release is deployed, which happens on all hosts at once.
     is_deployed: bool,
+    /// Whether it has been started on any host, and so has migrated the database.
+    is_migrated: bool,
     releases: [ReleaseHistory<bool>; NODES],
     last_move: Option<AppMove>,
     last_holder: usize,
@@ -106,8 +110,10 @@ struct World {
 struct Scenario {
     policy: RestartPolicy,
     defects: [Defect; NODES],
-    /// What is wrong with the new release, on all nodes.
-    new_defect: Defect,
+    /// What is wrong with the new release.
+    new_defects: [Defect; NODES],
+    /// What is wrong with the old one after the migration, on all nodes.
+    outdated: Option<Defect>,
     faults: &'static [Action],
     max_faults: u8,
     is_timed: bool,
@@ -142,11 +148,7 @@ impl World {
 
     fn step(&mut self, n: usize, event: AppEvent) {
         let effects = self.hosts[n].machine.step(event);
-        let spawns = effects.contains(&AppEffect::Spawn);
         self.perform(n, effects);
-        if spawns {
-            self.step(n, AppEvent::Spawned(SpawnedApp { deploys: self.is_deployed.into() }));
-        }
     }
 
     fn perform(&mut self, n: usize, effects: Vec<AppEffect>) {
@@ -183,6 +185,7 @@ impl World {
                     (host.is_running, host.has_files) = (true, true);
                     host.is_new = self.releases[n].pinned().map_or(self.is_deployed, |pinned| pinned.earlier);
                     self.releases[n].record_start(host.is_new);
+                    self.is_migrated |= host.is_new;
                 }
                 AppEffect::Prepare => self.require(!host.has_files, "files are taken over once"),
                 AppEffect::Resume => self.require(has_claim && host.has_files, "a restart keeps the files"),
@@ -190,6 +193,10 @@ impl World {
                 AppEffect::Kill => host.is_killed = true,
                 AppEffect::Flush { .. } => host.has_files = false,
                 AppEffect::ReviewPin => self.releases[n].unpin(),
+                AppEffect::DropPin => {
+                    self.releases[n].forget_start();
+                    self.releases[n].unpin();
+                }
                 AppEffect::RecordExit(outcome) if outcome != StartOutcome::Stopped => {
                     host.failures = LOOPING.min(host.failures + 1);
                     host.has_failed_since_move = self.target().is_some();
@@ -204,6 +211,7 @@ impl World {
                 | AppEffect::RecordExit(_)
                 | AppEffect::MarkRequired
                 | AppEffect::ReviewPin
+                | AppEffect::DropPin
                 | AppEffect::StartRound => host.task,
                 AppEffect::RecordPass { .. } => None,
                 task => Some(task),
@@ -249,13 +257,21 @@ impl Scenario {
 
     /// The defect of the release that a node runs, or else of the node itself.
     fn defect(&self, world: &World, n: usize) -> Defect {
-        if world.hosts[n].is_new { self.new_defect } else { self.defects[n] }
+        let host = &world.hosts[n];
+        match self.outdated {
+            _ if host.is_new => self.new_defects[n],
+            Some(defect) if host.is_running && world.is_migrated => defect,
+            _ => self.defects[n],
+        }
     }
 
     /// Whether a node could serve the app. One that a fault has struck may rightly be avoided.
     fn can_serve(&self, world: &World, n: usize) -> bool {
+        if world.is_deployed {
+            return self.new_defects[n].lets_app_serve() || self.outdated.is_none();
+        }
         match self.defects[n] {
-            Defect::None => world.hosts[n].failures == 0 || world.is_deployed,
+            Defect::None => world.hosts[n].failures == 0,
             defect => defect.lets_app_serve(),
         }
     }
@@ -311,7 +327,7 @@ impl Scenario {
         let serves = count(|host| host.machine.phase() == AppPhase::Healthy) == 1;
         // An app that is still starting is never stopped, as it may be migrating.
         let is_starting =
-            (0..NODES).any(|n| world.hosts[n].is_running && self.defects[n] == Defect::NeverHealthy);
+            (0..NODES).any(|n| world.hosts[n].is_running && self.defect(world, n) == Defect::NeverHealthy);
         if self.is_timed && !serves && !is_starting && (0..NODES).any(|n| self.can_serve(world, n)) {
             return Some("the app serves if it can");
         }
@@ -372,6 +388,7 @@ impl Model for Scenario {
         let mut world = World {
             hosts,
             is_deployed: false,
+            is_migrated: false,
             releases: Default::default(),
             last_move: None,
             last_holder: 0,

@@ -342,6 +342,13 @@ impl Deployment {
         }
     }
 
+    /// Ends the pin, as its release has failed to start. Blocks.
+    pub(super) fn drop_pin(&mut self) {
+        note!("warning: the earlier release is given up, as it has failed to start");
+        self.history.forget_start();
+        self.unpin();
+    }
+
     fn unpin(&mut self) {
         if let Some(file) = self.pin_file.as_ref().filter(|_| self.history.pinned().is_some()) {
             file.store(None);

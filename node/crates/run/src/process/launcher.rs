@@ -141,6 +141,12 @@ impl<'a> Launcher<'a> {
         spawn_blocking(move || lock(&deployment).record_pass(warms_up));
     }
 
+    /// Calls [`Deployment::drop_pin`] in the background.
+    pub(super) fn drop_pin(&self) {
+        let deployment = self.deployment.clone();
+        spawn_blocking(move || lock(&deployment).drop_pin());
+    }
+
     /// Calls [`Deployment::record_pass_elsewhere`] in the background.
     pub(crate) fn record_pass_elsewhere(&self, passed: PassedStart) {
         let deployment = self.deployment.clone();

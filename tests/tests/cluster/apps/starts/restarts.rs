@@ -26,3 +26,22 @@ fn a_release_that_has_warmed_up_with_errors_may_do_so_again() {
     site.expect("ok", "", json!({ "since": app["since"], "ready": ["2"] }));
     assert_eq!(site.starts_on(2), 0);
 }
+
+/// Regression: after a migration, the app kept failing on a machine that could run what was deployed.
+#[test]
+fn a_kept_release_that_fails_to_start_is_given_up() {
+    if !have_app() {
+        return;
+    }
+    for defect in ["broken", "sick"] {
+        let site = Site::with_releases();
+        site.switch(1, "v2", &[]);
+        site.switch(2, "v2", &["broken"]);
+        fs::write(site.file(1, "v1").join(defect), "").unwrap();
+        assert!(quire_fails(&site.app_command(&["move", "web"])).contains("exit status: 3"));
+        let app = json!({ "state": "running", "node": "1", "releases": { "1": "v2", "2": "v2" } });
+        site.expect("degraded", "has failed to start on node 2", app);
+        assert!(site.responder().starts_with("1 "));
+        assert!(!site.test.node(1).dir.join("db/.web.pin").exists());
+    }
+}

@@ -87,6 +87,10 @@ impl Scenario {
         }
         let mut world = before.clone();
         self.act(&mut world, n, action)?;
+        if world.hosts[n].is_running && !before.hosts[n].is_running {
+            let is_pinned = world.releases[n].pinned().is_some() && self.has(Safeguard::DropPin);
+            world.step(n, AppEvent::Spawned(SpawnedApp { deploys: world.is_deployed.into(), is_pinned }));
+        }
         if !self.has(Safeguard::Rounds) {
             world.step(n, AppEvent::RoundOver);
         }

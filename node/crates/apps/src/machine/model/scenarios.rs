@@ -8,7 +8,8 @@ fn scenario(defects: [Defect; NODES], restarts: bool, max_faults: u8, is_timed: 
     Scenario {
         policy,
         defects,
-        new_defect: Defect::None,
+        new_defects: [Defect::None; NODES],
+        outdated: None,
         faults: &FAULTS,
         max_faults: max_faults + u8::from(is_long),
         is_timed,
@@ -20,7 +21,17 @@ fn scenario(defects: [Defect; NODES], restarts: bool, max_faults: u8, is_timed: 
 
 /// A release with this defect is deployed on all nodes, and the app is moved.
 fn deploy(new_defect: Defect) -> Scenario {
-    Scenario { new_defect, faults: &[Action::Deploy], ..scenario([Defect::None; NODES], true, 1, true) }
+    Scenario {
+        new_defects: [new_defect; NODES],
+        faults: &[Action::Deploy],
+        ..scenario([Defect::None; NODES], true, 1, true)
+    }
+}
+
+/// A release that works only on the first node migrates the database. The old one then has this defect.
+fn migration(outdated: Defect) -> Scenario {
+    let new_defects = [Defect::None, Defect::Crashes, Defect::Crashes];
+    Scenario { new_defects, outdated: Some(outdated), ..deploy(Defect::None) }
 }
 
 /// The app crashes once.
@@ -72,6 +83,12 @@ fn one_instance_is_active_when_a_claim_expires() {
 fn a_known_warm_up_may_finish_but_not_last_for_ever() {
     assert_eq!(crash([Defect::WarmsUp; NODES]).check(), None);
     assert_eq!(endless_warm_up().check(), None);
+}
+
+#[test]
+fn a_pinned_release_that_fails_gives_way_to_the_deployed_one() {
+    assert_eq!(migration(Defect::Crashes).check(), None);
+    assert_eq!(Scenario { has_sidecars: true, ..migration(Defect::RespondsWithErrors) }.check(), None);
 }
 
 #[test]
@@ -138,6 +155,10 @@ fn removed_safeguards_have_counterexamples() {
         Some("no crash loop lasts if the app can serve")
     );
     assert_eq!(without(Safeguard::Pin, deploy(Defect::RespondsWithErrors)), Some("the app serves if it can"));
+    assert_eq!(
+        without(Safeguard::DropPin, migration(Defect::Crashes)),
+        Some("no crash loop lasts if the app can serve")
+    );
     assert_eq!(
         without(Safeguard::WarmUp, crash([Defect::WarmsUp; NODES])),
         Some("a known warm-up isn't stopped")

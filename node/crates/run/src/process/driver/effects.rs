@@ -5,6 +5,7 @@ use crate::cluster::forward::AppLocation;
 use crate::cluster::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF};
 use crate::files;
 use crate::process::child::RunningApp;
+use crate::process::deployment::DeploymentState;
 use crate::process::sidecar;
 use quire_node_apps::health::ProbeHistory;
 use quire_node_apps::machine::{AppEffect, AppEvent, AppExit, SpawnedApp, StartOutcome};
@@ -92,6 +93,7 @@ impl<'a> Driver<'a> {
                 }
                 AppEffect::RecordExit(outcome) => self.record_exit(outcome),
                 AppEffect::MarkRequired => self.update_report(|report| report.is_optional = false),
+                AppEffect::DropPin => app.launcher.drop_pin(),
                 AppEffect::ReviewPin => {
                     if let Some(passed) = app.placement().passed {
                         app.launcher.record_pass_elsewhere(passed);
@@ -189,8 +191,8 @@ impl<'a> Driver<'a> {
                 self.start.probes = ProbeHistory::new(app.launcher.warms_up());
                 self.update_report(|report| report.since = Some(unix_millis()));
                 self.probe(Duration::ZERO);
-                let deploys = app.launcher.deployed.borrow().deploys;
-                self.step(AppEvent::Spawned(SpawnedApp { deploys }));
+                let DeploymentState { deploys, is_pinned, .. } = *app.launcher.deployed.borrow();
+                self.step(AppEvent::Spawned(SpawnedApp { deploys, is_pinned }));
             }
             Err(error) => {
                 self.fail(error);
