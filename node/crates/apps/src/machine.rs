@@ -16,7 +16,7 @@
 //!
 //! - One instance of the app is active, apart from those on paused machines.
 //! - A command releases its claim only after its app has ended and `--on-standby` has run.
-//! - `--on-active` and `--on-standby` alternate, also if the command is killed.
+//! - `--on-active` and `--on-standby` alternate around each start, also if the command is killed.
 //! - An app ends up serving if any node can serve it. A crash loop doesn't count as serving.
 //! - A move gives no request to a start that may fail, and no request waits for ever.
 //! - An app that fails on every node comes to rest, and so does a move.
@@ -27,8 +27,8 @@
 //! pinned release says nothing about the deployed one, so that is started next.
 //!
 //! **Restarts.** A restart takes a new claim, which waits for the sidecars, and ensures that all transactions of the last
-//! start are decided. If there are sidecars, it keeps the claim instead, and goes from the exit to `Restarting` and
-//! `Preparing`. Such an app must expect commits that it hasn't made in any case.
+//! start are decided. If there are sidecars, it keeps the claim and the files instead, and goes from the exit to
+//! `Restarting`, through both hooks, and to `Preparing`. Such an app must expect commits that it hasn't made in any case.
 //!
 //! **Rounds.** A command whose `--on-active` has failed, or that has given up a failed start or an app with `--health`,
 //! *defers* for one round: it requests the claim only if no other command does. If it gets the claim nevertheless, it keeps
@@ -102,6 +102,8 @@ pub struct AppMachine {
     has_claim: bool,
     /// Whether a restart is under way for which the files and the sidecars keep the claim.
     keeps_claim: bool,
+    /// Whether `--on-standby` is due.
+    is_activated: bool,
     process: Option<Process>,
     /// The hook whose failure still matters.
     failed_hook: Option<Hook>,
@@ -125,6 +127,7 @@ impl AppMachine {
             next: None,
             has_claim: false,
             keeps_claim: false,
+            is_activated: policy.single && was_active,
             process: None,
             failed_hook: None,
             has_failed_to_start: false,
@@ -135,7 +138,7 @@ impl AppMachine {
             has_ready_standby: false,
             is_target: false,
         };
-        let effects = if policy.single && was_active { machine.deactivate() } else { machine.begin() };
+        let effects = if machine.is_activated { machine.deactivate() } else { machine.begin() };
         (machine, effects)
     }
 
@@ -211,7 +214,7 @@ impl AppMachine {
         match (event, self.phase) {
             (AppEvent::Granted, Standby) => {
                 self.has_claim = true;
-                self.enter(AppPhase::Activating, AppEffect::Activate)
+                self.activate()
             }
             (AppEvent::ClaimLost, _) if self.process.is_some() => {
                 [vec![AppEffect::Kill], self.evict()].concat()
@@ -400,12 +403,13 @@ impl AppMachine {
     fn finish(&mut self, is_ok: bool) -> Vec<AppEffect> {
         self.record_hook(is_ok);
         match self.phase {
-            AppPhase::Activating if self.next.is_some() => self.deactivate(),
+            AppPhase::Activating if self.next.is_some() => self.abandon_start(),
             AppPhase::Activating if is_ok || self.stays_put() => {
-                self.enter(AppPhase::Preparing, AppEffect::Prepare)
+                let effect = if self.keeps_claim { AppEffect::Resume } else { AppEffect::Prepare };
+                self.enter(AppPhase::Preparing, effect)
             }
             AppPhase::Activating => {
-                [self.fail(StartOutcome::NotSpawned, Next::Offer, true), self.deactivate()].concat()
+                [self.fail(StartOutcome::NotSpawned, Next::Offer, true), self.abandon_start()].concat()
             }
             AppPhase::Preparing if is_ok => {
                 self.keeps_claim = false;
@@ -419,12 +423,12 @@ impl AppMachine {
             AppPhase::Flushing if self.next == Some(Next::Restart) => {
                 self.enter(AppPhase::Restarting, AppEffect::AwaitRestart)
             }
-            AppPhase::Restarting if self.keeps_claim => {
-                self.next = None;
-                self.enter(AppPhase::Preparing, AppEffect::Resume)
-            }
             AppPhase::Flushing | AppPhase::Restarting => self.deactivate(),
-            AppPhase::Deactivating => self.release(),
+            AppPhase::Deactivating if self.keeps_claim && self.next == Some(Next::Restart) => {
+                self.next = None;
+                self.activate()
+            }
+            AppPhase::Deactivating => self.abandon_start(),
             AppPhase::Backoff => self.begin(),
             AppPhase::HandingOver => self.enter(AppPhase::Closing, AppEffect::Close),
             AppPhase::Closing => {
@@ -518,8 +522,18 @@ impl AppMachine {
         effects
     }
 
+    fn activate(&mut self) -> Vec<AppEffect> {
+        self.is_activated = true;
+        self.enter(AppPhase::Activating, AppEffect::Activate)
+    }
+
+    /// After a hook: gives up what is left of the files, of `--on-active` and of the claim.
+    fn abandon_start(&mut self) -> Vec<AppEffect> {
+        if self.keeps_claim { self.flush(self.has_claim) } else { self.deactivate() }
+    }
+
     fn deactivate(&mut self) -> Vec<AppEffect> {
-        if self.policy.single {
+        if std::mem::take(&mut self.is_activated) {
             self.enter(AppPhase::Deactivating, AppEffect::Deactivate)
         } else {
             self.release()

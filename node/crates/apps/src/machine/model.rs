@@ -84,6 +84,8 @@ struct Host {
     warms_up: Option<bool>,
     /// Whether `--on-active` has begun, and `--on-standby` hasn't ended since.
     has_address: bool,
+    /// Whether it has begun since the last spawn.
+    has_fresh_hook: bool,
     has_round: bool,
     /// Up to [`LOOPING`].
     failures: u8,
@@ -172,17 +174,19 @@ impl World {
                 }
                 AppEffect::Activate => {
                     self.require(has_claim && !host.has_address, "hooks alternate");
-                    (host.has_marker, host.has_address) = (true, true);
+                    (host.has_marker, host.has_address, host.has_fresh_hook) = (true, true, true);
                 }
                 AppEffect::Deactivate => {
-                    self.require(host.has_address && !host.is_running, "hooks alternate")
+                    self.require(host.has_address && !host.is_running, "hooks alternate");
+                    host.has_fresh_hook = false;
                 }
                 AppEffect::Spawn => {
                     self.require(
                         has_claim && host.has_address && !host.is_running,
                         "a start needs the claim",
                     );
-                    (host.is_running, host.has_files) = (true, true);
+                    self.require(host.has_fresh_hook, "hooks run around each start");
+                    (host.is_running, host.has_files, host.has_fresh_hook) = (true, true, false);
                     host.is_new = self.releases[n].pinned().map_or(self.is_deployed, |pinned| pinned.earlier);
                     self.releases[n].record_start(host.is_new);
                     self.is_migrated |= host.is_new;
@@ -355,6 +359,7 @@ impl Scenario {
             has_marker: false,
             warms_up: None,
             has_address: false,
+            has_fresh_hook: false,
             has_round: false,
             failures: 0,
             has_failed_since_move: false,

@@ -65,3 +65,24 @@ fn a_failure_of_on_active_outlasts_on_standby_but_not_the_round() {
     assert_eq!(has_failed_hook(false, true), (true, false));
     assert_eq!(has_failed_hook(true, false), (true, true));
 }
+
+#[test]
+fn a_restart_beside_a_worker_stores_its_files_if_on_active_fails() {
+    let policy = RestartPolicy { single: true, restarts: true, has_health: false };
+    let exit = AppExit::Ended { is_success: false, recent_failures: 0, is_server: true, has_sidecars: true };
+    let [ok, failed] = [true, false].map(|is_ok| AppEvent::Finished { is_ok });
+    let effects = after(policy, &[AppEvent::Exited(exit), ok, ok, failed, ok, ok]).1;
+    let expected = [
+        AppEffect::RecordExit(StartOutcome::Crash),
+        AppEffect::AwaitRestart,
+        AppEffect::Deactivate,
+        AppEffect::Activate,
+        AppEffect::RecordExit(StartOutcome::NotSpawned),
+        AppEffect::StartRound,
+        AppEffect::Flush { has_claim: true },
+        AppEffect::Deactivate,
+        AppEffect::ReleaseClaim,
+        AppEffect::AwaitOffer,
+    ];
+    assert_eq!(effects, expected);
+}

@@ -45,3 +45,18 @@ fn a_kept_release_that_fails_to_start_is_given_up() {
         assert!(!site.test.node(1).dir.join("db/.web.pin").exists());
     }
 }
+
+/// Regression: a hook that removes a stale lock didn't run.
+#[test]
+fn hooks_run_around_a_restart_beside_a_worker() {
+    let mut site = Site::new(1);
+    let hooks = ["--on-active", "echo active >>events", "--on-standby", "echo standby >>events"];
+    let app = "echo start >>events; until rm crash 2>&-; do sleep 0.1; done; exit 1";
+    site.start(1, &[&["--single=shop", "--restart"][..], &hooks].concat(), &["sh", "-c", app]);
+    let busy = "trap '' TERM; echo run >>runs; exec sleep 600";
+    let _worker =
+        site.spawn(1, &["--with", "shop", "--restart", "--stop-timeout", "600"], &["sh", "-c", busy]);
+    site.wait_text(1, "runs", "run");
+    fs::write(site.file(1, "crash"), "").unwrap();
+    site.wait_text(1, "events", "active\nstart\nstandby\nactive\nstart");
+}

@@ -37,6 +37,7 @@ impl<'a> Driver<'a> {
                 }
                 AppEffect::Activate => {
                     note!("{} runs here now", app.name);
+                    self.renew_start();
                     self.set_task(async move { TaskResult::Hook(app.hooks.activate().await) });
                 }
                 AppEffect::Deactivate => {
@@ -44,7 +45,7 @@ impl<'a> Driver<'a> {
                 }
                 AppEffect::Prepare => {
                     let claim = self.start.claim;
-                    self.start = Start { claim, ..Start::default() };
+                    self.renew_start();
                     self.set_task(async move {
                         let prepared = app.prepare(claim).await;
                         app.reset_guards().await;
@@ -52,8 +53,8 @@ impl<'a> Driver<'a> {
                     });
                 }
                 AppEffect::Resume => {
-                    let Start { claim, flush_server, .. } = std::mem::take(&mut self.start);
-                    self.start = Start { claim, flush_server, ..Start::default() };
+                    let claim = self.start.claim;
+                    self.renew_start();
                     self.set_task(async move {
                         let prepared = app.catch_up(claim).await.map(|()| None);
                         app.reset_guards().await;
@@ -129,6 +130,12 @@ impl<'a> Driver<'a> {
             }
         }
         self.update_heartbeat();
+    }
+
+    /// Forgets the last start, but for what the claim may have kept.
+    fn renew_start(&mut self) {
+        let Start { claim, flush_server, .. } = std::mem::take(&mut self.start);
+        self.start = Start { claim, flush_server, ..Start::default() };
     }
 
     /// Tells the proxy and the report of the machine's state.

@@ -1,6 +1,6 @@
 //! Turns signals, the claim's states, the node's summaries, the results of tasks and the app's exit into events.
 
-use super::{Driver, HANDOVER_DELAY, Start, TaskResult, ending_of, notify_standby};
+use super::{Driver, HANDOVER_DELAY, TaskResult, ending_of, notify_standby};
 use crate::cluster::forward::AppLocation;
 use crate::files;
 use crate::process::signals::as_stop_signal;
@@ -52,7 +52,7 @@ impl Driver<'_> {
     pub(super) fn on_claim(&mut self, state: anyhow::Result<ClaimState>) {
         match state {
             Ok(ClaimState::Holds(number)) => {
-                self.start = Start { claim: Some(number), ..Start::default() };
+                self.start.claim = Some(number);
                 self.set_location(AppLocation::Nowhere);
                 self.step(AppEvent::Granted);
             }
