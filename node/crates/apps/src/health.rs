@@ -4,6 +4,8 @@
 //! app is starting. Any other status is an error, and so is another program at the app's address. Three in a row fail the
 //! start, however it came about.
 //!
+//! A start that has passed a health check, and then stays silent, hangs like any later app. It just did so before it settled.
+//!
 //! Some apps respond with errors while they *warm up*. If a release's last pass on a machine has followed errors, they fail
 //! its start there only after [`START_TIMEOUT`]. A pass without errors excuses none, as the machine may have broken since.
 
@@ -20,7 +22,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 const REPORT_AFTER: Duration = Duration::from_secs(8);
 /// They count as a crash after this long.
 const RESTART_AFTER: Duration = Duration::from_secs(30);
-/// An app that has passed no probe is reported after this long. It is never killed, as it may be migrating.
+/// An app that has passed no probe is reported after this long. Silence doesn't get it killed, as it may be migrating.
 pub const START_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A start has failed after this many errors in a row.
@@ -55,7 +57,7 @@ pub struct ProbeHistory {
     /// `None` during the start.
     last_pass: Option<Duration>,
     last_probe: Duration,
-    /// How long the app has failed since its last pass, without an excuse.
+    /// How long the app has failed since its last pass, without an excuse. During the start, only silence counts.
     failed_for: Duration,
     /// How many probes of the start have got an error in a row.
     errors: u32,
@@ -77,7 +79,7 @@ impl ProbeHistory {
         self.last_probe = probe.uptime;
         match (probe.outcome(), self.last_pass) {
             (Ok(status), _) => self.pass(probe, status),
-            (Err(failure), None) => self.fail_start(probe, &failure),
+            (Err(failure), None) => self.fail_start(probe, gap, &failure),
             (Err(_), Some(last_pass)) => self.fail(probe, gap, last_pass),
         }
     }
@@ -119,7 +121,7 @@ impl ProbeHistory {
         ProbeVerdict::Passed
     }
 
-    fn fail_start(&mut self, probe: &AppProbe, failure: &HealthFailure) -> ProbeVerdict {
+    fn fail_start(&mut self, probe: &AppProbe, gap: Duration, failure: &HealthFailure) -> ProbeVerdict {
         let is_error = match failure {
             // A web server sends these while the app behind it starts.
             HealthFailure::Status(502..=504) => false,
@@ -132,6 +134,12 @@ impl ProbeHistory {
         if self.errors >= MAX_START_ERRORS && !is_warm_up {
             return if probe.waits.is_excuse() { ProbeVerdict::Failing } else { ProbeVerdict::Broken };
         }
+        let is_silent = matches!(failure, HealthFailure::Closed(_) | HealthFailure::NoResponse(_));
+        if !is_silent {
+            self.failed_for = Duration::ZERO;
+        } else if self.last_status.is_some() && self.add_failure(probe, gap) {
+            return ProbeVerdict::Unresponsive;
+        }
         if probe.uptime >= START_TIMEOUT {
             return ProbeVerdict::Failing;
         }
@@ -139,16 +147,22 @@ impl ProbeHistory {
     }
 
     fn fail(&mut self, probe: &AppProbe, gap: Duration, last_pass: Duration) -> ProbeVerdict {
-        if !probe.waits.is_excuse() {
-            self.failed_for += gap;
-            if self.failed_for >= RESTART_AFTER {
-                return ProbeVerdict::Unresponsive;
-            }
+        if self.add_failure(probe, gap) {
+            return ProbeVerdict::Unresponsive;
         }
         if probe.uptime.saturating_sub(last_pass) >= REPORT_AFTER {
             return ProbeVerdict::Failing;
         }
         ProbeVerdict::Tolerated
+    }
+
+    /// Counts the time since the last probe, unless the app has an excuse. Returns whether it has now failed for too long.
+    fn add_failure(&mut self, probe: &AppProbe, gap: Duration) -> bool {
+        if probe.waits.is_excuse() {
+            return false;
+        }
+        self.failed_for += gap;
+        self.failed_for >= RESTART_AFTER
     }
 }
 
@@ -189,6 +203,19 @@ mod tests {
         assert_eq!(history.record(&AppProbe::at(6000, OK)), Passed);
         let expected = [(6002, Tolerated), (6008, Failing), (6030, Unresponsive)];
         assert_eq!(changes(&mut history, 6002..6100, UNAVAILABLE, false), expected);
+    }
+
+    /// Regression: an app that hung within its first seconds was never restarted.
+    #[test]
+    fn silence_is_a_hang_once_a_start_has_passed_a_health_check() {
+        let mut history = ProbeHistory::default();
+        assert_eq!(changes(&mut history, 0..2, UNAVAILABLE, false), [(0, Tolerated)]);
+        assert_eq!(changes(&mut history, 2..100, SILENCE, false), [(2, Tolerated)]);
+        let mut history = ProbeHistory::default();
+        assert_eq!(history.record(&AppProbe::at(0, OK)), Settling);
+        assert_eq!(changes(&mut history, 2..20, SILENCE, false), [(2, Tolerated)]);
+        assert_eq!(changes(&mut history, 20..102, UNAVAILABLE, false), [(20, Tolerated)]);
+        assert_eq!(changes(&mut history, 102..200, SILENCE, false), [(102, Tolerated), (130, Unresponsive)]);
     }
 
     #[test]

@@ -19,6 +19,7 @@
 //! - `--on-active` and `--on-standby` alternate around each start, also if the command is killed.
 //! - An app ends up serving if any node can serve it. A crash loop doesn't count as serving.
 //! - A move gives no request to a start that may fail, and no request waits for ever.
+//! - An app that has served, and no longer does, is reported.
 //! - An app that fails on every node comes to rest, and so does a move.
 //!
 //! **Starts.** A start *fails* if the app exits before its first pass, or is [`ProbeVerdict::Broken`]. The app then goes to a
@@ -50,6 +51,8 @@ use crate::health::ProbeVerdict;
 use crate::{AppPhase, CRASH_LOOP_FAILURES, Ending, Whereabouts};
 use std::time::Duration;
 
+/// Outside a move, a start of an app that has served is an outage after this long.
+pub const OVERDUE_AFTER: Duration = Duration::from_secs(15);
 /// Outside a move, an app gets requests after this long even if it isn't healthy, as some of its pages may work.
 /// That leaves a slow app the time for three errors, and is less than the proxy holds a request.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(20);
@@ -80,14 +83,26 @@ enum Hook {
     OnStandby,
 }
 
+/// The last deadline that a start has passed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum StartAge {
+    #[default]
+    Young,
+    /// [`OVERDUE_AFTER`].
+    Overdue,
+    /// [`HOLD_TIMEOUT`].
+    HoldOver,
+}
+
 /// The app's process, from its spawn to its exit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Process {
     is_pinned: bool,
+    /// See [`SpawnedApp::has_served`].
+    has_served: bool,
     /// The verdict of the start's last probe.
     verdict: Option<ProbeVerdict>,
-    /// Whether the start has outlasted [`HOLD_TIMEOUT`].
-    is_hold_over: bool,
+    age: StartAge,
     /// Whether it is being stopped because it fails its probes.
     is_given_up: bool,
 }
@@ -162,7 +177,7 @@ impl AppMachine {
             return false;
         }
         // A failed start that keeps running has no standby to go to.
-        process.verdict == Some(ProbeVerdict::Broken) || process.is_hold_over
+        process.verdict == Some(ProbeVerdict::Broken) || process.age == StartAge::HoldOver
     }
 
     /// Whether workers may begin. They don't wait for the app's other ports, which may be their own.
@@ -178,11 +193,21 @@ impl AppMachine {
 
     /// The app's uptime at which [`AppEvent::DeadlinePassed`] is due.
     pub fn next_deadline(&self) -> Option<Duration> {
-        let process = self.process?;
-        if self.phase != AppPhase::Starting || process.is_hold_over {
-            return None;
+        match (self.phase, self.process?.age) {
+            (AppPhase::Starting, StartAge::Young) => Some(OVERDUE_AFTER),
+            (AppPhase::Starting, StartAge::Overdue) => Some(HOLD_TIMEOUT),
+            _ => None,
         }
-        Some(HOLD_TIMEOUT)
+    }
+
+    /// Whether the start takes so long that it is an outage. Only a first installation and a move are excused.
+    pub fn is_overdue(&self) -> bool {
+        let Some(process) = self.process else { return false };
+        if self.phase != AppPhase::Starting || process.age < StartAge::Overdue {
+            return false;
+        }
+        // A failed start is reported as such.
+        process.has_served && !self.is_target && process.verdict != Some(ProbeVerdict::Broken)
     }
 
     /// Whether the last failure of a hook still matters.
@@ -222,8 +247,9 @@ impl AppMachine {
             (AppEvent::ClaimLost | AppEvent::Evicted, _) => self.evict(),
             (AppEvent::Finished { is_ok }, _) => self.finish(is_ok),
             (AppEvent::Spawned(spawned), Starting) => {
-                self.process = Some(Process { is_pinned: spawned.is_pinned, ..Process::default() });
-                (self.deploys, self.had_start_errors) = (spawned.deploys, false);
+                let SpawnedApp { deploys, is_pinned, has_served } = spawned;
+                self.process = Some(Process { is_pinned, has_served, ..Process::default() });
+                (self.deploys, self.had_start_errors) = (deploys, false);
                 Vec::new()
             }
             (AppEvent::Probed { verdict, has_errors }, Starting) => self.probe_start(verdict, has_errors),
@@ -232,7 +258,8 @@ impl AppMachine {
             }
             (AppEvent::DeadlinePassed, Starting) => {
                 if let Some(process) = &mut self.process {
-                    process.is_hold_over = true;
+                    process.age =
+                        if process.age == StartAge::Young { StartAge::Overdue } else { StartAge::HoldOver };
                 }
                 Vec::new()
             }
@@ -296,6 +323,7 @@ impl AppMachine {
                 let can_leave = self.has_ready_standby && !self.is_target;
                 if can_leave { self.give_up() } else { Vec::new() }
             }
+            ProbeVerdict::Unresponsive if !self.is_target && !self.stays_put() => self.give_up(),
             _ => Vec::new(),
         }
     }

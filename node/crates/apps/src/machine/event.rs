@@ -30,6 +30,8 @@ pub struct SpawnedApp {
     pub deploys: u64,
     /// Whether its release is [pinned](crate::release).
     pub is_pinned: bool,
+    /// Whether a start of the app is known to have passed, on any machine.
+    pub has_served: bool,
 }
 
 /// An input of [`AppMachine`](super::AppMachine).

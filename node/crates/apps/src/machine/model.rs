@@ -54,6 +54,8 @@ enum Safeguard {
     WarmUp,
     /// Such errors fail a start in the end.
     WarmUpTimeout,
+    /// The machine is told that the app has served before.
+    HasServed,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -97,6 +99,8 @@ struct World {
     hosts: [Host; NODES],
     /// Whether the new release is deployed, which happens on all hosts at once.
     is_deployed: bool,
+    /// Whether a start has passed. That matters only to timed scenarios.
+    has_served: bool,
     /// Whether it has been started on any host, and so has migrated the database.
     is_migrated: bool,
     releases: [ReleaseHistory<bool>; NODES],
@@ -335,6 +339,13 @@ impl Scenario {
         if self.is_timed && !serves && !is_starting && (0..NODES).any(|n| self.can_serve(world, n)) {
             return Some("the app serves if it can");
         }
+        let is_reported = |host: &Host| {
+            host.machine.is_overdue()
+                || matches!(host.machine.verdict(), Some(ProbeVerdict::Broken | ProbeVerdict::Unresponsive))
+        };
+        if world.has_served && !serves && count(is_reported) == 0 {
+            return Some("an outage is reported");
+        }
         None
     }
 
@@ -393,6 +404,7 @@ impl Model for Scenario {
         let mut world = World {
             hosts,
             is_deployed: false,
+            has_served: false,
             is_migrated: false,
             releases: Default::default(),
             last_move: None,

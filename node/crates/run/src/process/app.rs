@@ -35,6 +35,7 @@ use quire_node_util::files::may_exist;
 use quire_node_util::limits::raise_open_file_limit;
 use quire_node_util::user_files;
 use quire_vfs::shim::vfs::SOCKET;
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -71,6 +72,8 @@ pub(super) struct App<'a> {
     links: Arc<AppLinks>,
     waiter: CatchUpWaiter<'a>,
     data_dir: &'a Path,
+    /// Whether a start has passed on this machine.
+    has_passed: Cell<bool>,
 }
 
 /// Runs the app until the command has to end, and reports to the node meanwhile. Returns the exit status.
@@ -85,8 +88,8 @@ pub(crate) async fn run(
 ) -> anyhow::Result<u8> {
     let report = &watch::Sender::new(identity::describe(args));
     let name = report.borrow().app.clone();
-    report
-        .send_modify(|report| report.is_untried = report.single && !may_exist(&pass_marker(&name, data_dir)));
+    let has_passed = may_exist(&pass_marker(&name, data_dir));
+    report.send_modify(|report| report.is_untried = report.single && !has_passed);
     let files = Files::start(args, &name, data_dir, report.clone())?;
     let socket = data_dir.join("db").join(SOCKET);
     let reporting = Reporting::start(socket, report.subscribe(), Banner::new(args, data_dir)).await;
@@ -113,6 +116,7 @@ pub(crate) async fn run(
             links,
             waiter,
             data_dir,
+            has_passed: Cell::new(has_passed),
         };
         app.listen().await?;
         let driver = Box::pin(Driver::run(&app, node, signals));
@@ -149,7 +153,9 @@ impl App<'_> {
             let listeners = self.own_listeners();
             self.report.send_modify(|report| report.listeners = Some(listeners));
         }
-        if !self.report.borrow().is_untried {
+        // For any other command, the marker would decide nothing.
+        let needs_marker = self.args.single.is_some() || !self.guards.is_empty();
+        if self.has_passed.replace(true) || !needs_marker {
             return;
         }
         self.report.send_modify(|report| report.is_untried = false);
@@ -159,6 +165,16 @@ impl App<'_> {
                 note!("warning: {}: {error}", marker.display());
             }
         });
+    }
+
+    /// Whether a start is known to have passed, on any machine.
+    pub(super) fn has_served(&self) -> bool {
+        self.has_passed.get() || self.recorded_listeners().is_some()
+    }
+
+    /// Those of the last start that has passed, on any machine.
+    fn recorded_listeners(&self) -> Option<OwnListeners> {
+        self.heartbeats.as_ref()?.state().response?.listeners
     }
 
     /// Starts the proxy of `--listen` and `--forward`.
@@ -252,10 +268,7 @@ impl App<'_> {
 
     /// The addresses at which the last start, on any machine, has listened itself, and whether it had another command.
     fn recorded_addresses(&self) -> (Vec<&str>, bool) {
-        let response = self.heartbeats.as_ref().and_then(|heartbeats| heartbeats.state().response);
-        let Some(recorded) = response.and_then(|response| response.listeners) else {
-            return (Vec::new(), false);
-        };
+        let Some(recorded) = self.recorded_listeners() else { return (Vec::new(), false) };
         let (main, forwards) = self.split_guards();
         let mut own = Vec::from_iter(main.iter().filter(|_| recorded.app_addr));
         // Only their order identifies the targets.

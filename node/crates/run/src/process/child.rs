@@ -4,7 +4,7 @@ use super::diagnosis::Diagnosis;
 use super::group::GroupGuard;
 use super::launcher::Launcher;
 use super::orphans::{Orphans, send_signal};
-use super::probe;
+use super::probe::{self, AwaitedListener};
 use super::signals::{as_stop_signal, forward, is_from_terminal};
 use super::state::RunState;
 use crate::config::RunConfig;
@@ -15,7 +15,6 @@ use nix::unistd::{Pid, getpgid};
 use quire_node_util::process::is_stopped;
 use std::io::{self, IsTerminal};
 use std::process::ExitStatus;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::process::Child;
@@ -32,8 +31,7 @@ pub(super) struct RunningApp {
     _refusal: Arc<Mutex<Option<RaisedFault>>>,
     /// Checks that the app listens, wherever `--health` doesn't.
     listening: JoinSet<()>,
-    /// For each of those addresses, whether the app has listened there.
-    listeners: Vec<Arc<AtomicBool>>,
+    listeners: Vec<Arc<AwaitedListener>>,
     stop_timeout: Duration,
     has_terminal: bool,
     /// Whether the orphans of a failed app keep running.
@@ -63,9 +61,9 @@ impl RunningApp {
         let (refusal, mut listening) = (Arc::default(), JoinSet::new());
         let mut listeners = Vec::new();
         for (flag, address) in probe::listeners(args) {
-            let has_listened = Arc::<AtomicBool>::default();
-            listening.spawn(probe::watch_listener(flag, address, has_listened.clone()));
-            listeners.push(has_listened);
+            let listener = Arc::new(AwaitedListener::new(flag, address));
+            listening.spawn(listener.clone().watch());
+            listeners.push(listener);
         }
         let spawn = |group| launcher.spawn(claim, group, Arc::downgrade(&refusal));
         let (child, group) = match claim {
@@ -90,9 +88,12 @@ impl RunningApp {
         })
     }
 
-    /// Whether the app has opened all its ports.
-    pub(super) fn has_listened(&self) -> bool {
-        self.listeners.iter().all(|has_listened| has_listened.load(Relaxed))
+    /// Describes a port that the app has yet to open.
+    pub(super) fn missing_listener(&self) -> Option<&str> {
+        self.listeners
+            .iter()
+            .find(|listener| !listener.has_listened())
+            .map(|listener| listener.problem.as_str())
     }
 
     fn pids(&self) -> Vec<u32> {

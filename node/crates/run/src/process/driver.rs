@@ -56,6 +56,10 @@ struct Start<'a> {
     flush_server: Option<FlushServer>,
     process: Option<RunningApp>,
     probes: ProbeHistory,
+    /// Why the last probe has failed.
+    failure: Option<String>,
+    /// The fault that the start takes too long.
+    overdue: Option<RaisedFault>,
     /// The search for unreplicated files, which finishes once the sender is dropped.
     scan: Option<(oneshot::Sender<()>, Task<'a, ()>)>,
     is_evicted: bool,

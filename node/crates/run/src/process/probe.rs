@@ -101,22 +101,41 @@ pub(super) fn listeners(args: &RunConfig) -> Vec<(&'static str, String)> {
     main.into_iter().chain(forwards).collect()
 }
 
-/// Reports an app that doesn't listen at this address, until the future is dropped. That fails the status once the start has
-/// timed out, and later once the proxy has begun to refuse clients.
-pub(super) async fn watch_listener(flag: &'static str, address: String, has_listened: Arc<AtomicBool>) {
-    let problem = format!("nothing listens at {flag} {address}");
-    let remedy = "Check the app's output, and the address that it uses";
-    let (mut port, mut limit) = (PortProbe::new(address), START_TIMEOUT);
-    loop {
-        let listens = async {
-            while !port.poll().await {
-                sleep(LISTENER_POLL_INTERVAL).await;
-            }
-        };
-        faults::while_waiting(FaultCause::AppNotListening, &problem, remedy, limit, listens).await;
-        has_listened.store(true, Relaxed);
-        limit = MOVE_TIMEOUT;
-        sleep(PROBE_INTERVAL).await;
+/// One of the [`listeners`] during one run of the app.
+pub(super) struct AwaitedListener {
+    address: String,
+    /// Says that nothing listens there.
+    pub problem: String,
+    has_listened: AtomicBool,
+}
+
+impl AwaitedListener {
+    pub(super) fn new(flag: &str, address: String) -> AwaitedListener {
+        let problem = format!("nothing listens at {flag} {address}");
+        AwaitedListener { address, problem, has_listened: AtomicBool::new(false) }
+    }
+
+    pub(super) fn has_listened(&self) -> bool {
+        self.has_listened.load(Relaxed)
+    }
+
+    /// Reports an app that doesn't listen there, until the future is dropped. That fails the status once the start has
+    /// timed out, and later once the proxy has begun to refuse clients.
+    pub(super) async fn watch(self: Arc<Self>) {
+        let (problem, remedy) = (&self.problem, "Check the app's output, and the address that it uses");
+        let mut port = PortProbe::new(self.address.clone());
+        let start =
+            faults::while_waiting(FaultCause::AppStarting, problem, remedy, START_TIMEOUT, port.wait());
+        if timeout(START_TIMEOUT, start).await.is_err() {
+            let _fault = faults::raise(FaultCause::AppNotListening, problem, remedy);
+            port.wait().await;
+        }
+        self.has_listened.store(true, Relaxed);
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            faults::while_waiting(FaultCause::AppNotListening, problem, remedy, MOVE_TIMEOUT, port.wait())
+                .await;
+        }
     }
 }
 
@@ -130,6 +149,12 @@ struct PortProbe {
 impl PortProbe {
     fn new(address: String) -> PortProbe {
         PortProbe { address, is_dual_stack: false }
+    }
+
+    async fn wait(&mut self) {
+        while !self.poll().await {
+            sleep(LISTENER_POLL_INTERVAL).await;
+        }
     }
 
     /// Apps may log a connection without a request, so this connects only if the kernel's list gives no answer, as for an

@@ -62,6 +62,7 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
         let node = label_of(members, &it.node);
         let what = match level {
             Severity::Ok => format!("on node {node}: {problem}"),
+            _ if *cause == AppStarting => format!("is starting on node {node}: {problem}"),
             _ => format!("has a fault on node {node}: {problem}"),
         };
         let advice = remedy.as_deref().map(printable);

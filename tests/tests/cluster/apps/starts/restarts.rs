@@ -21,7 +21,7 @@ fn a_release_that_has_warmed_up_with_errors_may_do_so_again() {
     site.start_web(1, &[]);
     site.wait("the second start", || site.starts_on(1) == 2);
     site.start_web(2, &[]);
-    let app = site.expect("warning", "", json!({ "state": "starting", "node": "1", "ready": ["2"] }));
+    let app = site.expect("degraded", "is starting on node 1", json!({ "node": "1", "ready": ["2"] }));
     fs::remove_file(site.file(1, "sick")).unwrap();
     site.expect("ok", "", json!({ "since": app["since"], "ready": ["2"] }));
     assert_eq!(site.starts_on(2), 0);
@@ -59,4 +59,60 @@ fn hooks_run_around_a_restart_beside_a_worker() {
     site.wait_text(1, "runs", "run");
     fs::write(site.file(1, "crash"), "").unwrap();
     site.wait_text(1, "events", "active\nstart\nstandby\nactive\nstart");
+}
+
+/// Regression: for five minutes, the status only warned of an app that served nothing.
+#[test]
+fn a_start_that_hangs_fails_the_status_unless_it_is_the_first() {
+    if !have_app() {
+        return;
+    }
+    let (mut site, script) = (Site::new(2), ProgramGroup("apps").source("python/web.py"));
+    for node in [1, 2] {
+        fs::write(site.file(node, "slow"), "").unwrap();
+        let (listen, address) = (site.listen(node), format!("{}:{}", site.ip, 8000 + node));
+        let flags = ["--single=web", "--db", "app.db", "--listen", &listen, "--app-addr", &address];
+        site.start(
+            node,
+            &flags,
+            &["/usr/bin/python3", script.to_str().unwrap(), &node.to_string(), &address],
+        );
+        site.expect("warning", "is starting on node 1: nothing listens at", json!({ "node": "1" }));
+    }
+    fs::remove_file(site.file(1, "slow")).unwrap();
+    let is_recorded = || site.test.node(1).dir.join("db/.web.passed").exists();
+    site.wait("the first pass", is_recorded);
+    site.expect("ok", "", json!({ "ready": ["2"] }));
+
+    // The standby has never run the app, and knows from the cluster that it has served.
+    site.end(1, Signal::SIGINT);
+    let text = "is starting on node 2: it isn't ready after 15s (nothing listens at --app-addr";
+    let app = site.expect("degraded", text, json!({ "node": "2" }));
+    fs::remove_file(site.file(2, "slow")).unwrap();
+    site.expect("ok", "", json!({ "since": app["since"] }));
+}
+
+/// Regression: its start never passed, so it was never restarted.
+#[test]
+fn an_app_that_hangs_after_its_first_response_is_restarted() {
+    const APP: &str = "
+import os, socket, sys, time
+listener = socket.create_server((sys.argv[1], 8001))
+while True:
+    client, _ = listener.accept()
+    if client.recv(1000): client.sendall(b'HTTP/1.0 200 OK\\r\\n\\r\\n')
+    client.close()
+    if not os.path.exists('hung'):
+        open('hung', 'w').close()
+        time.sleep(600)
+";
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::new(1);
+    let ip = site.ip.to_string();
+    let flags = ["--single=web", "--restart", "--health", "/", "--app-addr", &format!("{ip}:8001")];
+    site.start(1, &flags, &["/usr/bin/python3", "-c", APP, &ip]);
+    let app = site.expect("ok", "", json!({ "state": "running", "recent_failures": 1 }));
+    assert!(app["exits"][0]["reason"].as_str().unwrap().contains("no response"), "{app}");
 }

@@ -89,8 +89,13 @@ impl Scenario {
         self.act(&mut world, n, action)?;
         if world.hosts[n].is_running && !before.hosts[n].is_running {
             let is_pinned = world.releases[n].pinned().is_some() && self.has(Safeguard::DropPin);
-            world.step(n, AppEvent::Spawned(SpawnedApp { deploys: world.is_deployed.into(), is_pinned }));
+            let has_served = world.has_served && self.has(Safeguard::HasServed);
+            world.step(
+                n,
+                AppEvent::Spawned(SpawnedApp { deploys: world.is_deployed.into(), is_pinned, has_served }),
+            );
         }
+        world.has_served |= self.is_timed && world.hosts[n].machine.phase() == AppPhase::Healthy;
         if !self.has(Safeguard::Rounds) {
             world.step(n, AppEvent::RoundOver);
         }

@@ -19,6 +19,8 @@ pub(super) enum Defect {
     Files,
     Crashes,
     Freezes,
+    /// It freezes just after its first response, before the start has passed.
+    FreezesEarly,
     NeverHealthy,
     RespondsWithErrors,
     /// It responds with errors for a while, and then passes.
@@ -46,6 +48,9 @@ impl Defect {
         if has_passed {
             Defect::None.probe(&mut history, FIRST_PROBE);
         }
+        if self == Defect::FreezesEarly {
+            Defect::None.probe(&mut history, 0..1);
+        }
         self.probe(&mut history, seconds)
     }
 
@@ -67,7 +72,7 @@ impl Defect {
         match self {
             Defect::None | Defect::Hook | Defect::Files | Defect::AddressTaken => Ok(Some(200)),
             Defect::Crashes | Defect::NeverHealthy => Err(HealthFailure::Closed(String::new())),
-            Defect::Freezes => Err(HealthFailure::NoResponse(String::new())),
+            Defect::Freezes | Defect::FreezesEarly => Err(HealthFailure::NoResponse(String::new())),
             Defect::RespondsWithErrors | Defect::WarmsUp => Err(HealthFailure::Status(500)),
         }
     }

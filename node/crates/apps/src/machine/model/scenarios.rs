@@ -45,6 +45,10 @@ fn endless_warm_up() -> Scenario {
     Scenario { has_warmed_up: true, ..scenario(defects, true, 0, true) }
 }
 
+fn crash_beside_hung_standbys() -> Scenario {
+    crash([Defect::None, Defect::NeverHealthy, Defect::NeverHealthy])
+}
+
 fn check_differing_nodes(max_faults: u8) {
     use Defect::{Crashes, RespondsWithErrors, WarmsUp};
     for defects in [[RespondsWithErrors, Crashes, Defect::None], [WarmsUp; NODES]] {
@@ -89,6 +93,12 @@ fn a_known_warm_up_may_finish_but_not_last_for_ever() {
 fn a_pinned_release_that_fails_gives_way_to_the_deployed_one() {
     assert_eq!(migration(Defect::Crashes).check(), None);
     assert_eq!(Scenario { has_sidecars: true, ..migration(Defect::RespondsWithErrors) }.check(), None);
+}
+
+#[test]
+fn a_start_that_hangs_is_stopped_if_it_has_responded_and_is_reported_otherwise() {
+    assert_eq!(scenario([Defect::FreezesEarly, Defect::None, Defect::None], true, 0, true).check(), None);
+    assert_eq!(crash_beside_hung_standbys().check(), None);
 }
 
 #[test]
@@ -164,4 +174,5 @@ fn removed_safeguards_have_counterexamples() {
         Some("a known warm-up isn't stopped")
     );
     assert_eq!(without(Safeguard::WarmUpTimeout, endless_warm_up()), Some("the app serves if it can"));
+    assert_eq!(without(Safeguard::HasServed, crash_beside_hung_standbys()), Some("an outage is reported"));
 }

@@ -3,13 +3,15 @@
 use super::{BACKOFF_RESET_UPTIME, Driver, HANDOVER_DELAY, Start, Task, TaskResult};
 use crate::cluster::forward::AppLocation;
 use crate::cluster::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF};
+use crate::faults::{self, RaisedFault};
 use crate::files;
 use crate::process::child::RunningApp;
 use crate::process::deployment::DeploymentState;
 use crate::process::sidecar;
 use quire_node_apps::health::ProbeHistory;
-use quire_node_apps::machine::{AppEffect, AppEvent, AppExit, SpawnedApp, StartOutcome};
+use quire_node_apps::machine::{AppEffect, AppEvent, AppExit, OVERDUE_AFTER, SpawnedApp, StartOutcome};
 use quire_node_apps::{Ending, ExitCause, ExitRecord};
+use quire_node_core::faults::{FaultCause, Severity};
 use quire_node_engine::runtime::clock::unix_millis;
 use std::future::poll_fn;
 use std::task::Poll;
@@ -139,7 +141,8 @@ impl<'a> Driver<'a> {
     }
 
     /// Tells the proxy and the report of the machine's state.
-    fn publish(&self) {
+    fn publish(&mut self) {
+        self.start.overdue = self.machine.is_overdue().then(|| self.raise_overdue());
         let (app, machine) = (self.app, &self.machine);
         if machine.admits_requests() {
             self.set_location(AppLocation::Here);
@@ -159,6 +162,15 @@ impl<'a> Driver<'a> {
                 report.variables.clone_from(&deployed.variables);
             }
         });
+    }
+
+    fn raise_overdue(&self) -> RaisedFault {
+        let missing = self.start.process.as_ref().and_then(RunningApp::missing_listener);
+        let problem = match self.start.failure.as_deref().or(missing) {
+            Some(why) => format!("it isn't ready after {OVERDUE_AFTER:?} ({why})"),
+            None => format!("it isn't ready after {OVERDUE_AFTER:?}"),
+        };
+        faults::raise_at(Severity::Degraded, FaultCause::AppStarting, &problem, faults::SEE_OUTPUT)
     }
 
     fn update_heartbeat(&self) {
@@ -199,7 +211,7 @@ impl<'a> Driver<'a> {
                 self.update_report(|report| report.since = Some(unix_millis()));
                 self.probe(Duration::ZERO);
                 let DeploymentState { deploys, is_pinned, .. } = *app.launcher.deployed.borrow();
-                self.step(AppEvent::Spawned(SpawnedApp { deploys, is_pinned }));
+                self.step(AppEvent::Spawned(SpawnedApp { deploys, is_pinned, has_served: app.has_served() }));
             }
             Err(error) => {
                 self.fail(error);

@@ -48,20 +48,20 @@ impl Driver<'_> {
             uptime: process.began.elapsed(),
             response,
             addresses,
-            has_listened: process.has_listened(),
+            has_listened: process.missing_listener().is_none(),
             are_responses_withheld: has_problem && has_proxy,
             waits: self.waits(process),
         };
         let verdict = self.start.probes.record(&probe);
-        let failure = probe.outcome().err().map(describe);
+        self.start.failure = probe.outcome().err().map(describe);
         self.raise_hints(&probe);
-        self.report_health(verdict, failure.as_deref());
+        self.report_health(verdict);
         if let Some(delay) = self.start.probes.next_delay(&probe) {
             self.probe(delay);
         }
         self.step(AppEvent::Probed { verdict, has_errors: self.start.probes.has_errors() });
         if self.machine.phase() == AppPhase::Stopping {
-            self.start.reason = failure.as_deref().map(health_problem);
+            self.start.reason = self.start.failure.as_deref().map(health_problem);
         }
     }
 
@@ -92,8 +92,8 @@ impl Driver<'_> {
         }
     }
 
-    fn report_health(&self, verdict: ProbeVerdict, failure: Option<&str>) {
-        let Some(why) = failure else {
+    fn report_health(&self, verdict: ProbeVerdict) {
+        let Some(why) = self.start.failure.as_deref() else {
             return self.update_report(|report| (report.health_error, report.start_error) = (None, None));
         };
         let is_reported = verdict != ProbeVerdict::Tolerated;
