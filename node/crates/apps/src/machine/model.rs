@@ -415,6 +415,12 @@ impl Model for Scenario {
             violation: None,
         };
         (0..NODES).for_each(|n| self.restart(&mut world, n));
+        // If the nodes are alike, it doesn't matter which one runs the app first.
+        let are_alike =
+            self.defects == [self.defects[0]; NODES] && self.new_defects == [self.new_defects[0]; NODES];
+        if self.is_timed && are_alike {
+            return Vec::from_iter(self.apply(&world, 0, Action::Grant));
+        }
         vec![world]
     }
 
