@@ -15,7 +15,8 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
         sidecars = definition::hash_sidecars(&file.sidecars);
         let app = args.config.given_name().unwrap_or_default();
         for worker in file.sidecars.iter().filter(|sidecar| sidecar.schedule.is_none()) {
-            workers.push(WorkerCommand { config: worker.config(app)?, arguments: worker.arguments(app) });
+            let config = RunConfig { is_from_file: true, ..worker.config(app)? };
+            workers.push(WorkerCommand { config, arguments: worker.arguments(app) });
         }
     }
     let (node, replaced_data_dir) = super::configure::configure_for_app(args.node.clone(), &args.config)?;

@@ -216,6 +216,11 @@ impl RunConfig {
         Ok(())
     }
 
+    /// Whether `--on-active` may prepare this machine for the program. A worker by flags doesn't know its app's hooks.
+    pub(crate) fn may_follow_hook(&self) -> bool {
+        self.on_active.is_some() || self.with.is_some() && self.restart && !self.is_from_file
+    }
+
     /// Where the app gets its requests: `--app-addr`, and then the targets of `--forward`.
     pub(crate) fn app_addresses(&self) -> Vec<&str> {
         let targets = self.forward.iter().map(|route| route.app.as_str());

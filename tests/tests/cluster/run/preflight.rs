@@ -161,3 +161,20 @@ fn a_file_is_refused_if_its_user_cannot_write_the_files() {
             .contains("may not create files there. Run as root: chown -R nobody: /")
     );
 }
+
+/// Regression: the checks refused these commands, which work.
+#[test]
+fn what_works_is_not_refused() {
+    let script = r#"
+        printf '#!%s/sh\necho started\n' "$PWD" >script; chmod +x script
+        "$0" run --single=shop --db app.db --on-active 'ln -s /bin/sh sh' -- ./script || true
+        QUIRE_EXTENSION=/no/such/file "$0" run --eject --db app.db && test ! -L app.db && echo ejected
+
+        mount -t tmpfs -o mode=777 none /run; cd /run; touch quire; mount --bind "$0" quire
+        sqlite3 own.db 'CREATE TABLE t AS SELECT 7'; chmod 444 own.db; chown nobody own.db
+        XDG_CACHE_HOME=/run/cache setpriv --reuid nobody --regid nogroup --clear-groups \
+            ./quire run --data-dir data --db own.db -- sqlite3 own.db 'SELECT * FROM t'"#;
+    let machine = Machine::new();
+    let Some(command) = namespaces::in_container(&machine, script) else { return };
+    namespaces::assert_prints(&machine, command, "started\nejected\n7\n");
+}

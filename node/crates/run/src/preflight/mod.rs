@@ -86,12 +86,13 @@ pub fn check_access(args: &RunConfig, data_dir: &Path, mistakes: &mut Mistakes) 
     if let Some(program) = args.app.first() {
         mistakes.check(check_program(args, program));
     }
+    if args.eject {
+        return;
+    }
     if let Some(extension) = &args.extension {
         mistakes.check(File::open(extension).with_context(|| format!("--extension {}", extension.display())));
     }
-    if !args.eject {
-        paths::check(args, data_dir, mistakes);
-    }
+    paths::check(args, data_dir, mistakes);
 }
 
 /// Checks that no process has the command's ports or databases, other than those in `replaced` and their descendants.
@@ -130,7 +131,12 @@ fn check_flags(args: &RunConfig, mistakes: &mut Mistakes) {
 }
 
 fn check_program(args: &RunConfig, program: &OsStr) -> anyhow::Result<()> {
-    hooks::choose_write_mode(args, &program::check(program)?).map(drop)
+    let path = program::check(program)?;
+    match program::check_interpreter(&path) {
+        Err(why) if args.may_follow_hook() => note!("warning: unless --on-active provides it: {why:#}"),
+        checked => checked?,
+    }
+    hooks::choose_write_mode(args, &path).map(drop)
 }
 
 /// Refuses an app's file with this mistake. Flags only get a warning, as they may have worked with it in earlier releases.

@@ -123,7 +123,12 @@ fn check_importable(file: &Path) -> anyhow::Result<()> {
         ensure!(!found.is_dir(), "this is a directory; name the database's file, or use --dir");
         // SQLite takes a file of one byte for an empty one.
         if found.len() > 1 {
-            check_permission(file, Access::READ_OK | Access::WRITE_OK, "write")?;
+            // Its owner may keep it read-only. Another user would import it without a lock.
+            if found.uid() == geteuid().as_raw() {
+                check_permission(file, Access::READ_OK, "read")?;
+            } else {
+                check_permission(file, Access::READ_OK | Access::WRITE_OK, "write")?;
+            }
             let may_roll_back = may_exist(&beside(file, "-journal"));
             ensure!(may_roll_back || has_sqlite_header(file), NOT_A_DATABASE);
         }

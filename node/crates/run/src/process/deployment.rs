@@ -148,6 +148,8 @@ pub(super) struct DeploymentState {
 pub(super) struct Deployment {
     /// The app and its arguments.
     command: Vec<OsString>,
+    /// See [`RunConfig::may_follow_hook`].
+    may_follow_hook: bool,
     /// The paths of `--db` as they were given, and their databases.
     databases: Vec<(PathBuf, PathBuf)>,
     /// Those that have no link yet, as they are new to the app.
@@ -191,6 +193,7 @@ impl Deployment {
         let target = stamp.target.clone().filter(|_| PATH.as_deref().is_some_and(is_current));
         let mut deployment = Deployment {
             command: args.app.clone(),
+            may_follow_hook: args.may_follow_hook(),
             databases: Vec::new(),
             unlinked: args.db.clone(),
             _unreadable: None,
@@ -384,7 +387,7 @@ impl Deployment {
         let top = through(target.as_deref(), named);
         if !is_current(&top) {
             let program = self.command.first().map(|word| through(target.as_deref(), Path::new(word)));
-            check_program(&top, program.as_deref())
+            check_program(&top, program.as_deref(), self.may_follow_hook)
                 .and_then(|()| self.enter(&top))
                 .with_context(|| format!("the app can't start in the present {}", named.display()))?;
         }
@@ -419,10 +422,11 @@ fn report_pin(PinnedRelease { earlier, deployed }: &PinnedRelease<AppRelease>) -
     faults::raise(FaultCause::ReleasePinned, &format!("it keeps {kept}, as a move has gone back"), remedy)
 }
 
-fn check_program(top: &Path, program: Option<&Path>) -> anyhow::Result<()> {
+fn check_program(top: &Path, program: Option<&Path>, may_follow_hook: bool) -> anyhow::Result<()> {
     // A mere name is searched in `PATH`.
     let Some(program) = program.filter(|program| program.components().count() > 1) else { return Ok(()) };
-    program::check(top.join(program).as_os_str()).map(drop)
+    let path = program::check(top.join(program).as_os_str())?;
+    if may_follow_hook { Ok(()) } else { program::check_interpreter(&path) }
 }
 
 fn check_directories(top: &Path, directories: &[(PathBuf, PathBuf)]) -> anyhow::Result<()> {

@@ -14,9 +14,8 @@ use std::path::{Path, PathBuf};
 /// How much of a script's first line the kernel reads.
 const SHEBANG_BYTES: u64 = 256;
 
-/// Returns the program's file.
+/// Returns the program's file. See also [`check_interpreter`].
 pub(crate) fn check(program: &OsStr) -> anyhow::Result<PathBuf> {
-    let mistake = |problem: String, remedy: &str| Remediable { problem, remedy: remedy.into() };
     let path = match hooks::find(program) {
         Ok(path) => path,
         Err(why) => bail!(mistake(format!("{why:#}"), "Install the program, or correct the command")),
@@ -29,7 +28,12 @@ pub(crate) fn check(program: &OsStr) -> anyhow::Result<PathBuf> {
             "Change its mode or its owner"
         ));
     }
-    let line = shebang(&path).unwrap_or_default();
+    Ok(path)
+}
+
+/// Checks the first line of a script.
+pub(crate) fn check_interpreter(path: &Path) -> anyhow::Result<()> {
+    let line = shebang(path).unwrap_or_default();
     let words = Vec::from_iter(line.split([' ', '\t']).filter(|word| !word.is_empty()));
     let missing = match words[..] {
         [env, name] if env.ends_with("/env") && name.ends_with('\r') => Some(name),
@@ -37,7 +41,7 @@ pub(crate) fn check(program: &OsStr) -> anyhow::Result<PathBuf> {
         _ => None,
     };
     if let Some(interpreter) = missing {
-        let problem = format!("{shown}: its interpreter {interpreter:?} is missing");
+        let problem = format!("{}: its interpreter {interpreter:?} is missing", path.display());
         let has_crlf = interpreter.ends_with('\r');
         let remedy = if has_crlf {
             "Save the script with LF line endings"
@@ -46,7 +50,11 @@ pub(crate) fn check(program: &OsStr) -> anyhow::Result<PathBuf> {
         };
         bail!(mistake(problem, remedy));
     }
-    Ok(path)
+    Ok(())
+}
+
+fn mistake(problem: String, remedy: &str) -> Remediable {
+    Remediable { problem, remedy: remedy.into() }
 }
 
 /// What follows `#!` in a script's first line.
