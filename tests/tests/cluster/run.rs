@@ -28,6 +28,7 @@ mod first_start;
 mod hooks;
 mod idioms;
 mod init;
+mod installation;
 mod invitations;
 mod namespaces;
 mod orphans;

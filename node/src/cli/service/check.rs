@@ -3,12 +3,12 @@
 //! The checks of `quire run` need the service's user, directory and `PATH`. So a child process, `quire service check`,
 //! runs them for each unit, and prints the mistakes as JSON.
 
-use super::plan::ServicePlan;
+use super::plan::{SETTINGS_FILE, ServicePlan};
 use super::systemd::{main_process, systemctl};
 use super::unit::variables_file;
 use super::{
     NODE_UNIT, NODE_USER, UNIT_DIR, app_units, check_not_foreign, mounts, new_settings, sidecars, syntax,
-    unit_name,
+    unit_name, variables,
 };
 use crate::args::ServiceCheckArgs;
 use crate::cli::configure::SERVICE_DIR;
@@ -21,7 +21,7 @@ use quire_node_archive::url::is_encrypted;
 use quire_node_engine::config::args::parse_listen_addr;
 use quire_node_run::RunConfig;
 use quire_node_run::preflight::{self, Mistakes, PortCheck};
-use quire_node_util::files::{exists, is_absent};
+use quire_node_util::files::exists;
 use std::ffi::CString;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -40,14 +40,26 @@ pub(super) fn find_mistakes(plan: &ServicePlan, mistakes: &mut Mistakes) -> anyh
     for file in &plan.files {
         mistakes.check(file.check());
     }
+    warn_of_lost_variables(plan)?;
     check_node(plan, mistakes)?;
     check_unit(plan, &plan.app, &plan.run_flags, mistakes)?;
     check_separate_workers(plan, mistakes)?;
     for sidecar in &plan.sidecars {
         check_unit(plan, &sidecar.name, &sidecar.run_flags, mistakes)?;
         mistakes.check(sidecar.check_schedule());
-        for (name, _) in &sidecar.units {
-            mistakes.check(check_not_foreign(name));
+        for unit in sidecar.units() {
+            mistakes.check(check_not_foreign(&unit.name));
+        }
+    }
+    Ok(())
+}
+
+/// The units may work without them, so these are no mistakes.
+fn warn_of_lost_variables(plan: &ServicePlan) -> anyhow::Result<()> {
+    let names = plan.primary.iter().chain([&plan.app]).chain(plan.sidecars.iter().map(|it| &it.name));
+    for file in names.map(|name| variables_file(name)).chain([SETTINGS_FILE.into()]) {
+        for lost in variables::lost_lines(&variables::content(plan, &file)?) {
+            eprintln!("quire: warning: {file}: {lost}");
         }
     }
     Ok(())
@@ -74,7 +86,7 @@ fn check_separate_workers(plan: &ServicePlan, mistakes: &mut Mistakes) -> anyhow
         }
         match workers
             .iter()
-            .find(|worker| syntax::app_command(&worker.units[0].1) == syntax::app_command(&unit.text))
+            .find(|worker| syntax::app_command(&worker.service.text) == syntax::app_command(&unit.text))
         {
             Some(worker) => mistakes.add(format!(
                 "the worker {name} has the same command as {}, and would run beside it: {remedy}",
@@ -169,15 +181,7 @@ fn check_unit(
 /// The `PATH` of a unit: that of its own variables, of its app's, or of systemd.
 fn search_path(plan: &ServicePlan, app: &str) -> anyhow::Result<Option<String>> {
     for file in [app, plan.primary.as_ref().unwrap_or(&plan.app)].map(variables_file) {
-        let content = match std::fs::read(&file) {
-            Err(error) if is_absent(&error) => match plan.files.iter().find(|it| it.path == Path::new(&file))
-            {
-                Some(attached) => attached.content.clone(),
-                None => continue,
-            },
-            content => content.context(file)?,
-        };
-        if let Some(path) = syntax::value(&content, "PATH") {
+        if let Some(path) = syntax::value(variables::content(plan, &file)?, "PATH") {
             return Ok(Some(path));
         }
     }

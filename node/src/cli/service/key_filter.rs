@@ -52,7 +52,7 @@ impl KeyFilter {
 /// Quotes and backslashes may split a key, so this is the value where there is one.
 fn searchable(entry: &EnvEntry<'_>) -> String {
     match &entry.kind {
-        EntryKind::Assignment { name, value } => format!("{name}={value}"),
+        EntryKind::Assignment { name, value, .. } => format!("{name}={value}"),
         _ => String::from_utf8_lossy(entry.text).into_owned(),
     }
 }

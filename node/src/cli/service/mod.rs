@@ -20,6 +20,7 @@ mod check;
 mod invite;
 mod key_filter;
 mod mounts;
+mod outdated;
 mod plan;
 mod readers;
 mod shell_syntax;
@@ -29,6 +30,7 @@ mod systemd;
 #[cfg(test)]
 mod tests;
 mod unit;
+mod variables;
 
 pub(super) use invite::commands_for_next_machine;
 
@@ -44,7 +46,8 @@ use quire_node_run::preflight::Mistakes;
 use quire_node_run::system::env_file::syntax::entries;
 use quire_node_server::health::{CLOSE_API, OPEN_API_RISK};
 use quire_node_util::user_files;
-use sidecars::SidecarPlan;
+use sidecars::{SidecarPlan, UnitFile};
+use std::collections::BTreeSet;
 use std::fs::Permissions;
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{PermissionsExt as _, fchown};
@@ -127,7 +130,7 @@ fn print(plan: &ServicePlan) -> anyhow::Result<()> {
         }
     }
     print_line!("### {UNIT_DIR}/{}\n{}", unit_name(&plan.app), plan.app_unit.trim_end());
-    for (name, text) in plan.sidecars.iter().flat_map(|sidecar| &sidecar.units) {
+    for UnitFile { name, text } in plan.sidecars.iter().flat_map(SidecarPlan::units) {
         print_line!("\n### {UNIT_DIR}/{name}\n{}", text.trim_end());
     }
     Ok(())
@@ -176,26 +179,34 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
     if !is_foreign(NODE_UNIT)? {
         has_changed |= set_unit(NODE_UNIT, node_unit(&plan)?)?;
     }
+    let outdated = outdated::units(&plan, has_changed)?;
     sidecars::remove_others(&plan.app, &plan.sidecars)?;
+    sidecars::forget_timers(&plan.sidecars, &outdated)?;
     set_unit(&unit, Some(plan.app_unit.clone()))?;
-    for (name, text) in plan.sidecars.iter().flat_map(|sidecar| &sidecar.units) {
+    for UnitFile { name, text } in plan.sidecars.iter().flat_map(SidecarPlan::units) {
         set_unit(name, Some(text.clone()))?;
     }
     systemctl(&["daemon-reload"])?;
     systemctl(&["enable", "--quiet", NODE_UNIT, &unit])?;
     for sidecar in &plan.sidecars {
-        systemctl(&["enable", "--quiet", &sidecar.enabled_unit()])?;
+        systemctl(&["enable", "--quiet", sidecar.enabled_unit()])?;
     }
-    start(args, &plan, has_changed)
+    start(args, &plan, &outdated)
 }
 
-/// Restarts the installed units, and waits until they work.
-fn start(args: &InstallArgs, plan: &ServicePlan, has_node_changed: bool) -> anyhow::Result<()> {
+/// Restarts the outdated units, and waits until all work.
+fn start(args: &InstallArgs, plan: &ServicePlan, outdated: &BTreeSet<String>) -> anyhow::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(args.timeout.into());
-    let starting = Starting::begin(&unit_name(&plan.app), has_node_changed)?;
+    let unit = unit_name(&plan.app);
+    if !outdated.contains(&unit) {
+        eprintln!(
+            "quire: {unit} is unchanged, and keeps running. For new code, run `systemctl restart {unit}`"
+        );
+    }
+    let starting = Starting::begin(&unit, outdated)?;
     let mut sidecars = Vec::new();
     for sidecar in &plan.sidecars {
-        sidecars.push((sidecar, starting.begin_sidecar(sidecar.enabled_unit())?));
+        sidecars.push((sidecar, starting.begin_sidecar(sidecar.enabled_unit(), outdated)?));
     }
     starting.wait_for_node(deadline)?;
     finish_founding(|| Ok(plan.config.raft_adv_addr.clone()))?;

@@ -7,6 +7,7 @@ use super::{UNIT_DIR, is_foreign, read, set_unit, unit_name};
 use crate::args::SidecarSpec;
 use crate::cli::print_line;
 use anyhow::Context as _;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 /// The units of a worker or a job.
@@ -17,8 +18,15 @@ pub(super) struct SidecarPlan {
     /// `None` for a worker.
     pub schedule: Option<String>,
     pub run_flags: Vec<String>,
-    /// The name and the text of each.
-    pub units: Vec<(String, String)>,
+    pub service: UnitFile,
+    /// `None` for a worker.
+    pub timer: Option<UnitFile>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct UnitFile {
+    pub name: String,
+    pub text: String,
 }
 
 impl SidecarPlan {
@@ -32,16 +40,21 @@ impl SidecarPlan {
             Some(_) => template.job(&name, &flags, &run_flags),
             None => template.service(&name, &flags, &run_flags),
         };
-        let mut units = vec![(unit_name(&name), format!("{MARK}{service}"))];
-        if let Some(schedule) = &spec.schedule {
-            units.push((timer_name(&name), unit::timer(&name, schedule)));
-        }
-        Ok(SidecarPlan { name, schedule: spec.schedule.clone(), run_flags, units })
+        let service = UnitFile { name: unit_name(&name), text: format!("{MARK}{service}") };
+        let timer = spec
+            .schedule
+            .as_ref()
+            .map(|it| UnitFile { name: timer_name(&name), text: unit::timer(&name, it) });
+        Ok(SidecarPlan { name, schedule: spec.schedule.clone(), run_flags, service, timer })
+    }
+
+    pub(super) fn units(&self) -> impl Iterator<Item = &UnitFile> {
+        [&self.service].into_iter().chain(&self.timer)
     }
 
     /// The unit that starts it.
-    pub(super) fn enabled_unit(&self) -> String {
-        if self.schedule.is_some() { timer_name(&self.name) } else { unit_name(&self.name) }
+    pub(super) fn enabled_unit(&self) -> &str {
+        &self.timer.as_ref().unwrap_or(&self.service).name
     }
 
     pub(super) fn check_schedule(&self) -> anyhow::Result<()> {
@@ -76,17 +89,36 @@ pub(super) fn remove_others(app: &str, kept: &[SidecarPlan]) -> anyhow::Result<(
         if kept.iter().any(|new| new.name == name && new.schedule.is_some() == is_job) {
             continue;
         }
-        for unit in [timer_name(&name), unit_name(&name)] {
-            if read(&Path::new(UNIT_DIR).join(&unit))?.is_some() && !is_foreign(&unit)? {
-                systemctl(&["disable", "--quiet", "--now", &unit])?;
-                set_unit(&unit, None)?;
-            }
-        }
+        remove_unit(&timer_name(&name))?;
+        remove_unit(&unit_name(&name))?;
         if is_job {
             print_line!("removed the job {name}");
         } else {
             print_line!("removed the worker {name}; once no machine has it, run `quire app remove {name}`");
         }
+    }
+    Ok(())
+}
+
+/// Has systemd forget the timers that are to be restarted. It would count their schedules from their earlier activation, and so
+/// run a job at once whose time has passed since. Only a reload without the timer's file clears that.
+pub(super) fn forget_timers(sidecars: &[SidecarPlan], outdated: &BTreeSet<String>) -> anyhow::Result<()> {
+    let timers = sidecars.iter().flat_map(|sidecar| &sidecar.timer);
+    let timers = Vec::from_iter(timers.filter(|timer| outdated.contains(&timer.name)));
+    for timer in &timers {
+        remove_unit(&timer.name)?;
+    }
+    if !timers.is_empty() {
+        systemctl(&["daemon-reload"])?;
+    }
+    Ok(())
+}
+
+/// Stops and removes a unit, if this command has written it.
+fn remove_unit(unit: &str) -> anyhow::Result<()> {
+    if read(&Path::new(UNIT_DIR).join(unit))?.is_some() && !is_foreign(unit)? {
+        systemctl(&["disable", "--quiet", "--now", unit])?;
+        set_unit(unit, None)?;
     }
     Ok(())
 }

@@ -180,14 +180,17 @@ fn the_text_of_a_file_stays_text_in_its_units() {
         jobs.report = { command = "./report", schedule = "03:15" }"#;
     std::fs::write(&file, text).unwrap();
     let plan = plan(&format!("--file {}", file.path().display()), &[]).unwrap();
-    let [worker, job, timer] = Vec::from_iter(plan.sidecars.iter().flat_map(|it| &it.units))[..] else {
+    let [worker, job, timer] = Vec::from_iter(plan.sidecars.iter().flat_map(|it| it.units()))[..] else {
         panic!()
     };
     let command =
         r#" --with=shop --app=shop.mail --restart --stop-timeout=60 -- ./mail "%%h $$A\x0aUser=root\\""#;
-    assert!(worker.1.contains(command) && worker.1.contains("TimeoutStopSec=270"), "{worker:?}");
-    assert!(job.1.contains("=-/etc/default/quire-shop\n") && !job.1.contains("Wants=quire"), "{job:?}");
-    assert!(timer.0 == "quire-shop.report.timer" && timer.1.contains("\nOnCalendar=03:15\n"), "{timer:?}");
+    assert!(worker.text.contains(command) && worker.text.contains("TimeoutStopSec=270"), "{worker:?}");
+    assert!(job.text.contains("=-/etc/default/quire-shop\n") && !job.text.contains("Wants=quire"), "{job:?}");
+    assert!(
+        timer.name == "quire-shop.report.timer" && timer.text.contains("\nOnCalendar=03:15\n"),
+        "{timer:?}"
+    );
     assert!(!plan.app_unit.contains("\nUser=root") && !plan.app_unit.contains("--file"), "{plan:?}");
 }
 

@@ -18,6 +18,7 @@ const PRELUDE: &str = r#"
 case "$*" in
 *LoadState*) echo not-found ;;
 *MainPID*) echo 0 ;;
+*ActiveState*) cat "/run/$3" 2>/dev/null || true ;;
 show-environment) echo PATH=/usr/bin:/bin ;;
 *) echo "$*" >>/run/calls ;;
 esac

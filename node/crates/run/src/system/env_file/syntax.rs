@@ -27,6 +27,8 @@ pub enum EntryKind {
         name: String,
         /// Without its quotes and escapes.
         value: String,
+        /// Whether the file ends within its quotes.
+        is_unclosed: bool,
     },
     /// Something else, such as `export NAME=VALUE`.
     Skipped,
@@ -62,7 +64,7 @@ pub fn variables(file: &[u8]) -> Result<BTreeMap<String, String>, InvalidText> {
     let mut variables = BTreeMap::new();
     for entry in entries(file) {
         match entry.kind {
-            EntryKind::Assignment { name, value } => _ = variables.insert(name, value),
+            EntryKind::Assignment { name, value, .. } => _ = variables.insert(name, value),
             EntryKind::Invalid => return Err(InvalidText { line: entry.line }),
             EntryKind::Comment | EntryKind::Skipped => {}
         }
@@ -93,10 +95,10 @@ fn first_entry(file: &[u8]) -> (EntryKind, &[u8]) {
         return (EntryKind::Comment, rest);
     }
     let Some(equals) = line.iter().position(|byte| *byte == b'=') else { return (EntryKind::Skipped, rest) };
-    let (value, rest) = first_value(&file[equals + 1..]);
+    let (value, is_unclosed, rest) = first_value(&file[equals + 1..]);
     let kind = match (as_text(line[..equals].trim_ascii()), as_text(&value)) {
         (Some(name), Some(value)) if is_name(name) => {
-            EntryKind::Assignment { name: name.into(), value: value.into() }
+            EntryKind::Assignment { name: name.into(), value: value.into(), is_unclosed }
         }
         (Some(_), Some(_)) => EntryKind::Skipped,
         _ => EntryKind::Invalid,
@@ -104,8 +106,8 @@ fn first_entry(file: &[u8]) -> (EntryKind, &[u8]) {
     (kind, rest)
 }
 
-/// Returns the value at the beginning of a text, and what follows its line.
-fn first_value(text: &[u8]) -> (Vec<u8>, &[u8]) {
+/// Returns the value at the beginning of a text, whether it lacks a closing quote, and what follows its line.
+fn first_value(text: &[u8]) -> (Vec<u8>, bool, &[u8]) {
     // Quotes count only before the first unquoted character. `end` excludes trailing blanks.
     let (mut value, mut end, mut quote, mut is_unquoted) = (Vec::new(), 0, None, false);
     let mut bytes = text.iter();
@@ -132,7 +134,7 @@ fn first_value(text: &[u8]) -> (Vec<u8>, &[u8]) {
         (end, is_unquoted) = (value.len(), quote.is_none());
     }
     value.truncate(end);
-    (value, bytes.as_slice())
+    (value, quote.is_some(), bytes.as_slice())
 }
 
 /// systemd also refuses Unicode's noncharacters.

@@ -1,0 +1,33 @@
+//! What `quire service install` checks, and what it asks of systemd.
+
+use super::service_machine::check;
+
+/// Regression: the app started without these variables, and nothing said so.
+#[test]
+fn variables_are_read_as_by_systemd() {
+    let script = r#"
+        mkdir /run/shop/bin; ln -s /bin/true /run/shop/bin/own
+        printf 'PATH = /run/shop/bin\nexport A=1\n' >/etc/default/quire-shop
+        install_service --app shop --run-as shop --chdir /run/shop -- own 2>warnings
+        grep -o '/etc/default/quire-shop: line [0-9]*' warnings"#;
+    check(script, "/etc/default/quire-shop: line 2\n");
+}
+
+/// Regression: a restarted timer ran its daily job again.
+#[test]
+fn a_timer_is_left_alone_or_created_anew() {
+    let script = r#"
+        install_at() {
+            printf '%s\n' 'app = "shop"' 'run_as = "shop"' 'command = "true"' \
+                "jobs.bill = { command = 'true', schedule = '$1' }" >/run/shop/quire.toml
+            : >/run/calls; install_service --file /run/shop/quire.toml
+            grep -E '^(disable|restart) .*timer|reload' /run/calls | cut -d ' ' -f 1 | xargs
+        }
+        install_at 03:15 >/dev/null
+        since=$(/usr/bin/python3 -c 'import time; print(time.monotonic_ns() // 1000)')
+        printf 'ActiveState=active\nActiveEnterTimestampMonotonic=%s\n' $since >/run/quire-shop.bill.timer
+        install_at 03:15; install_at 04:15"#;
+    if quire_tests::crash::have_app() {
+        check(script, "daemon-reload\ndisable daemon-reload daemon-reload restart\n");
+    }
+}
