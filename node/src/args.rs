@@ -8,6 +8,7 @@ mod bench;
 mod client;
 mod common;
 mod data;
+mod definition;
 mod file;
 mod help;
 mod history;
@@ -37,12 +38,14 @@ pub use data::{
     BackupArgs, BackupFormat, ChangesArgs, Db, DiffArgs, ExtractArgs, ForkArgs, ImportArgs, Inspect,
     RestoreArgs, RevertArgs,
 };
-pub use file::{AppFile, SidecarSpec};
+pub use definition::{AppDefinition, AppField, FieldOwner, FieldSetting, InService, SidecarSpec, ValueKind};
+pub use file::AppFile;
+pub(crate) use file::read_config;
 pub use history::{ChangeKind, CommitFilterArgs, HistoryArgs, UndoArgs};
 pub use quire_node_engine::config::args::NodeArgs;
 pub use recover::RecoverArgs;
 pub use run::{ExtensionArgs, InitArgs, InviteArgs, LibcArg, RunArgs};
-pub use service::{GivenFlag, InstallArgs, ServiceAction, ServiceCheckArgs};
+pub use service::{InstallArgs, ServiceAction, ServiceCheckArgs};
 
 /// Quire makes SQLite apps highly available: it replicates each committed transaction's pages by Raft.
 #[derive(Debug, Parser)]
@@ -96,9 +99,12 @@ impl Cli {
                 args.app_file = app_file;
             }
             (CliCommand::Service(ServiceAction::Install(args)), Some((_, command_matches))) => {
-                args.run.app_file = app_file;
                 let install = command_matches.subcommand_matches("install");
-                args.given = install.map(|it| GivenFlag::all(it, &Cli::command())).unwrap_or_default();
+                args.definition = match &app_file {
+                    Some(file) => file.definition.clone(),
+                    None => install.map(AppDefinition::given).unwrap_or_default(),
+                };
+                args.run.app_file = app_file;
                 args.exported = install.map(service::exported).unwrap_or_default();
             }
             (CliCommand::Restore(args), Some((_, command_matches))) => {

@@ -1,10 +1,9 @@
 //! Flags of `quire service`.
 
-use super::{NodeArgs, RunArgs};
+use super::{AppDefinition, AppField, InService, NodeArgs, RunArgs};
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Args, Command, Subcommand};
+use clap::{ArgMatches, Args, Subcommand};
 use quire_node_run::RunConfig;
-use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
 /// Subcommands of `quire service`.
@@ -86,60 +85,22 @@ pub struct InstallArgs {
     pub timeout: u32,
     #[command(flatten)]
     pub run: RunArgs,
+    /// The flags and the file. The shell's variables are meant for other commands, and would replace the node's settings.
     #[arg(skip)]
-    pub given: Vec<GivenFlag>,
+    pub definition: AppDefinition,
     /// The variables of the node's flags that only the shell has set.
     #[arg(skip)]
     pub exported: Vec<String>,
 }
 
-/// A flag of `quire run` with one value, from the command line. The shell's variables don't count: they are meant for
-/// other commands, and would replace the node's settings.
-#[derive(Clone, Debug)]
-pub struct GivenFlag {
-    /// Its name, without dashes.
-    pub name: String,
-    /// `None` for a switch.
-    pub value: Option<OsString>,
-    /// Its environment variable, if it is a flag of the node.
-    pub node_variable: Option<String>,
-}
-
-/// See [`InstallArgs::exported`]. An invitation may come from the environment.
+/// See [`InstallArgs::exported`]. The shell may have an invitation, a data directory or a log filter for this command itself.
 pub(super) fn exported(matches: &ArgMatches) -> Vec<String> {
-    let node = NodeArgs::augment_args(Command::new(""));
-    let is_exported = |arg: &&Arg| {
-        let id = arg.get_id().as_str();
-        !["join", "join_file", "data_dir"].contains(&id)
-            && matches.value_source(id) == Some(ValueSource::EnvVariable)
-    };
-    node.get_arguments()
-        .filter(is_exported)
-        .filter_map(|arg| Some(arg.get_env()?.display().to_string()))
-        .collect()
-}
-
-impl GivenFlag {
-    pub(super) fn all(matches: &ArgMatches, global: &Command) -> Vec<GivenFlag> {
-        let (run, node) = (RunArgs::augment_args(Command::new("")), NodeArgs::augment_args(Command::new("")));
-        let mut given = Vec::new();
-        for arg in run.get_arguments().chain(global.get_arguments()) {
-            let id = arg.get_id().as_str();
-            let is_given = matches.value_source(id) == Some(ValueSource::CommandLine);
-            let Some(name) = arg.get_long().filter(|_| is_given) else { continue };
-            let is_for_node = arg.is_global_set() || node.get_arguments().any(|it: &Arg| it.get_id() == id);
-            let node_variable = arg.get_env().filter(|_| is_for_node).map(|it| it.display().to_string());
-            let flag = |value: Option<&OsStr>| GivenFlag {
-                name: name.into(),
-                value: value.map(OsStr::to_owned),
-                node_variable: node_variable.clone(),
-            };
-            if arg.get_action().takes_values() {
-                given.extend(matches.get_raw(id).into_iter().flatten().map(Some).map(flag));
-            } else if matches.get_flag(id) {
-                given.push(flag(None));
-            }
+    let mut exported = Vec::new();
+    for field in AppField::all().filter(|field| !field.arg.is_global_set()) {
+        let is_setting = matches!(field.traits.in_service, InService::Passed | InService::Members);
+        if is_setting && matches.value_source(field.id()) == Some(ValueSource::EnvVariable) {
+            exported.extend(field.variable().map(String::from));
         }
-        given
     }
+    exported
 }

@@ -3,6 +3,7 @@
 //! flag.
 
 use super::directory_from_env;
+use crate::args::read_config;
 use anyhow::{Context as _, anyhow, bail};
 use quire_node_engine::config::Config;
 use quire_node_engine::config::args::NodeArgs;
@@ -82,7 +83,7 @@ fn configure_in(args: NodeArgs, default: impl FnOnce() -> anyhow::Result<PathBuf
     let mut args = match &args.config {
         None => args,
         Some(path) => {
-            let file = read_file(path).with_context(|| path.display().to_string())?;
+            let file = read_config(path).with_context(|| path.display().to_string())?;
             args.or(file)
         }
     };
@@ -122,15 +123,6 @@ fn configure_in(args: NodeArgs, default: impl FnOnce() -> anyhow::Result<PathBuf
         invitation_key: invitation.map(|it| it.key),
         is_invited_with_local_auth,
         ..Config::new(args)?
-    })
-}
-
-/// Reads a configuration file. Errors don't quote it, as it may hold an invitation.
-fn read_file(path: &Path) -> anyhow::Result<NodeArgs> {
-    let text = text::read(path)?;
-    toml::from_str(&text).map_err(|error| {
-        let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-        anyhow!("line {}: {}", 1 + before.matches('\n').count(), text::without_value(error.message()))
     })
 }
 
@@ -229,7 +221,7 @@ mod tests {
         for (text, is_config) in [
             (format!("quire node --join {word}"), false),
             (word[3..].to_owned(), false),
-            (format!("join = '{word}'"), true),
+            (format!("node_id = '{word}'"), true),
             (format!("join = [{word}]"), true),
             (format!("joins = ['{word}']"), true),
         ] {

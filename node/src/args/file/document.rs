@@ -1,86 +1,70 @@
-//! Reads the text of an app's file, and checks each key against its flag. Errors name the line, but don't quote values, which
-//! may be misplaced secrets.
+//! Reads the text of an app's file or of `--config`, and checks each key against its field. Errors name the line, but don't quote
+//! values, which may be secrets.
 
-use super::{SidecarSpec, anchored, flag, takes_path};
+use crate::args::definition::{
+    AppDefinition, AppField, FieldOwner, FieldSetting, InFile, SidecarSpec, ValueKind,
+};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::{Arg, ArgAction, Command};
 use quire_node_run::preflight::Mistakes;
 use quire_node_util::name;
 use std::error::Error as _;
-use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use toml::de::{DeTable, DeValue};
 
-/// The flags that a worker or a job may have. It gets all else from its app.
-const SIDECAR_FLAGS: [&str; 5] = ["stop-timeout", "supervise", "restart-syscalls", "ignore", "quiet"];
+const EMPTY: &str = "it is empty; give a value, or remove the key";
 
 /// A valid file.
 #[derive(Default)]
-pub(super) struct AppDocument<'a> {
-    pub entries: Vec<FlagEntry<'a>>,
+pub(super) struct AppDocument {
+    pub definition: AppDefinition,
+    /// The switches that are `false`.
+    pub turned_off: Vec<&'static AppField>,
     /// Empty if it is missing.
     pub command: Vec<String>,
     pub sidecars: Vec<SidecarSpec>,
 }
 
-/// A key that stands for a flag.
-pub(super) struct FlagEntry<'a> {
-    arg: &'a Arg,
-    pub line: usize,
-    value: EntryValue,
+/// What a key says about its field.
+enum KeyValue {
+    Set(FieldSetting),
+    Off(&'static AppField),
+    /// An empty list.
+    Nothing,
 }
 
-enum EntryValue {
-    Switch(bool),
-    Texts(Vec<String>),
-}
-
-impl FlagEntry<'_> {
-    /// The flag's name, without its dashes.
-    pub(super) fn name(&self) -> &str {
-        self.arg.get_long().unwrap_or_default()
-    }
-
-    pub(super) fn key(&self) -> String {
-        self.name().replace('-', "_")
-    }
-
-    pub(super) fn text(&self) -> Option<&str> {
-        match &self.value {
-            EntryValue::Switch(_) => None,
-            EntryValue::Texts(texts) => texts.first().map(String::as_str),
+/// Reads the file of `--config`. It has only the node's keys, and may hold secrets.
+pub(super) fn parse_config(text: &str) -> anyhow::Result<AppDefinition> {
+    let is_key = |field: &&AppField| {
+        field.owner == FieldOwner::Node && !field.arg.is_global_set() && field.id() != AppField::CONFIG
+    };
+    let fields = Vec::from_iter(AppField::all().filter(is_key));
+    let (mut reader, mut definition) = (Reader::new(text), AppDefinition::default());
+    for item in reader.items(&reader.parse()?) {
+        let value = find(item.key, &fields, &[]).and_then(|field| key_value(&item, field));
+        if let Some(KeyValue::Set(setting)) = reader.check(&item, value) {
+            definition.add(setting);
         }
     }
-
-    /// Its words on a command line. `directory` is that of the file.
-    pub(super) fn words(&self, directory: &Path) -> Vec<OsString> {
-        let word = |text: &String| match anchored(self.arg, OsStr::new(text), directory) {
-            Some(path) => flag(self.name(), path.as_os_str()),
-            None => flag(self.name(), OsStr::new(text)),
-        };
-        match &self.value {
-            EntryValue::Switch(false) => Vec::new(),
-            EntryValue::Switch(true) => vec![format!("--{}", self.name()).into()],
-            EntryValue::Texts(texts) => texts.iter().map(word).collect(),
-        }
-    }
+    reader.mistakes.into_result()?;
+    Ok(definition)
 }
 
-impl<'a> AppDocument<'a> {
+impl AppDocument {
     /// Reports all wrong keys at once.
-    pub(super) fn parse(text: &str, flags: &[&'a Arg]) -> anyhow::Result<AppDocument<'a>> {
-        let mut reader = Reader { text, flags, mistakes: Mistakes::default() };
-        let table = DeTable::parse(text).map_err(|error| {
-            anyhow!("line {}: {}", reader.line(error.span().unwrap_or_default().start), error.message())
-        })?;
+    pub(super) fn parse(text: &str) -> anyhow::Result<AppDocument> {
+        let mut reader = Reader::new(text);
+        let (table, fields) = (reader.parse()?, Vec::from_iter(AppField::all()));
         let (mut document, mut groups) = (AppDocument::default(), Vec::new());
-        for item in reader.items(table.get_ref()) {
+        for item in reader.items(&table) {
             match item.key {
                 "command" => document.command = reader.check(&item, command(item.value)).unwrap_or_default(),
                 "workers" | "jobs" => groups.push(item),
-                _ => document
-                    .entries
-                    .extend(reader.check(&item, entry(&item, flags, &["command", "workers", "jobs"]))),
+                _ => match reader.check(&item, app_value(&item, &fields, &["command", "workers", "jobs"])) {
+                    Some(KeyValue::Set(setting)) => document.definition.add(setting),
+                    Some(KeyValue::Off(field)) => document.turned_off.push(field),
+                    Some(KeyValue::Nothing) | None => {}
+                },
             }
         }
         for group in &groups {
@@ -94,18 +78,17 @@ impl<'a> AppDocument<'a> {
         Ok(document)
     }
 
-    pub(super) fn get(&self, flag: &str) -> Option<&FlagEntry<'a>> {
-        self.entries.iter().find(|entry| entry.name() == flag)
+    /// The value of the field with this id.
+    pub(super) fn text(&self, id: &str) -> Option<&str> {
+        self.definition.get(id)?.values.first()?.to_str()
     }
 
     fn check_sidecar(&self, name: &str) -> anyhow::Result<()> {
-        let is_everywhere =
-            self.get("single").is_some_and(|it| matches!(it.value, EntryValue::Switch(false)));
         ensure!(
-            !is_everywhere,
+            self.turned_off.iter().all(|field| field.id() != AppField::SINGLE),
             "workers and jobs follow an app that runs on one machine; remove single = false"
         );
-        let app = self.get("app").or(self.get("single")).and_then(FlagEntry::text);
+        let app = self.text(AppField::APP_NAME).or(self.text(AppField::SINGLE));
         let app = app.context("its app needs a name; add app = \"NAME\" at the top")?;
         let is_valid = name::check(name).is_ok() && name::check(&format!("{app}.{name}")).is_ok();
         ensure!(is_valid, "name it with letters, digits, '_' and '-'; with the app's name, at most 63");
@@ -126,11 +109,21 @@ struct Item<'a> {
 
 struct Reader<'a> {
     text: &'a str,
-    flags: &'a [&'a Arg],
     mistakes: Mistakes,
 }
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
+    fn new(text: &'a str) -> Reader<'a> {
+        Reader { text, mistakes: Mistakes::default() }
+    }
+
+    fn parse(&self) -> anyhow::Result<DeTable<'a>> {
+        let table = DeTable::parse(self.text).map_err(|error| {
+            anyhow!("line {}: {}", self.line(error.span().unwrap_or_default().start), error.message())
+        })?;
+        Ok(table.into_inner())
+    }
+
     fn line(&self, offset: usize) -> usize {
         1 + self.text.bytes().take(offset).filter(|byte| *byte == b'\n').count()
     }
@@ -175,9 +168,7 @@ impl Reader<'_> {
             match item.key {
                 "command" => spec.command = self.check(item, command(item.value)).unwrap_or_default(),
                 "schedule" if is_job => spec.schedule = self.check(item, schedule(item.value)),
-                _ => spec
-                    .flags
-                    .extend(self.check(item, sidecar_flag(item, self.flags, required)).unwrap_or_default()),
+                _ => spec.flags.extend(self.check(item, sidecar_flag(item, required)).unwrap_or_default()),
             }
         }
         spec.flags.sort();
@@ -185,82 +176,85 @@ impl Reader<'_> {
     }
 }
 
-fn sidecar_flag(item: &Item<'_>, flags: &[&Arg], other_keys: &[&str]) -> anyhow::Result<Vec<String>> {
+fn sidecar_flag(item: &Item<'_>, other_keys: &[&str]) -> anyhow::Result<Vec<String>> {
     ensure!(item.key != "schedule", "a worker runs all the time; make this table a [jobs.NAME]");
-    let is_allowed = |arg: &&Arg| SIDECAR_FLAGS.contains(&arg.get_long().unwrap_or_default());
-    let (allowed, others): (Vec<&Arg>, Vec<&Arg>) = flags.iter().copied().partition(is_allowed);
-    ensure!(find(item.key, &others).is_none(), "this is a key of the app; move it above the first table");
-    let words = entry(item, &allowed, other_keys)?.words(Path::new(""));
-    Ok(words.iter().map(|word| word.display().to_string()).collect())
-}
-
-fn key_of(arg: &Arg) -> Option<String> {
-    Some(arg.get_long()?.replace('-', "_"))
-}
-
-fn find<'a>(key: &str, flags: &[&'a Arg]) -> Option<&'a Arg> {
-    flags.iter().copied().find(|arg| key_of(arg).is_some_and(|own| own == key))
-}
-
-/// Why a file can't have a key.
-fn refusal(key: &str) -> Option<&'static str> {
-    Some(match key {
-        "join" => "the file holds no secrets; use join_file, or give --join",
-        "notify" => "the file holds no secrets; set QUIRE_NOTIFY, as in the node's env_file",
-        "env" | "environment" => {
-            "the file holds no secrets; a service has its variables in /etc/default/quire-APP"
-        }
-        "chdir" => "the app runs in the file's directory; move the file, or give --chdir",
-        "with" => "add a table [workers.NAME] or [jobs.NAME] to the file of that app",
-        "file" => "a file can't name another one; the key for the app's directories is files",
-        "print" | "eject" | "no_leader" | "archive_takeover" => "this is for one command; give it as a flag",
-        _ => return None,
+    let (allowed, others): (Vec<_>, Vec<_>) = AppField::all().partition(|field| field.traits.is_for_sidecars);
+    let is_of_app = others.iter().any(|field| field.key() == item.key);
+    ensure!(!is_of_app, "this is a key of the app; move it above the first table");
+    Ok(match app_value(item, &allowed, other_keys)? {
+        KeyValue::Set(setting) => setting.words().iter().map(|word| word.display().to_string()).collect(),
+        KeyValue::Off(_) | KeyValue::Nothing => Vec::new(),
     })
 }
 
-/// `other_keys` are those of the item's table that aren't flags.
-fn entry<'a>(item: &Item<'_>, flags: &[&'a Arg], other_keys: &[&str]) -> anyhow::Result<FlagEntry<'a>> {
-    if let Some(why) = refusal(item.key) {
-        bail!(why);
-    }
-    let Some(arg) = find(item.key, flags) else {
-        bail!("there is no such key; the nearest is {}", nearest(item.key, flags, other_keys));
-    };
-    let takes_value = arg.get_action().takes_values();
-    let is_switch = !takes_value || arg.get_num_args().is_some_and(|count| count.min_values() == 0);
-    let texts = match item.value {
-        DeValue::Boolean(is_on) if is_switch => {
-            return Ok(FlagEntry { arg, line: item.line, value: EntryValue::Switch(*is_on) });
+/// Reads a key of an app's file. `other_keys` are those of the item's table that aren't fields.
+fn app_value(item: &Item<'_>, fields: &[&'static AppField], other_keys: &[&str]) -> anyhow::Result<KeyValue> {
+    ensure!(
+        item.key != "env" && item.key != "environment",
+        "the file holds no secrets; a service has its variables in /etc/default/quire-APP"
+    );
+    let mut allowed = Vec::new();
+    for field in fields {
+        match field.traits.in_file {
+            InFile::Refused(why) => ensure!(field.key() != item.key, why),
+            InFile::Allowed | InFile::OnByDefault => allowed.push(*field),
         }
-        _ if !takes_value => bail!("give true or false, without quotes"),
-        DeValue::Array(_) if !matches!(arg.get_action(), ArgAction::Append) => {
-            bail!("give one value, not a list")
-        }
-        value => texts(value)?,
-    };
-    for text in &texts {
-        check_value(arg, text)?;
     }
-    Ok(FlagEntry { arg, line: item.line, value: EntryValue::Texts(texts) })
+    let mut value = key_value(item, find(item.key, &allowed, other_keys)?)?;
+    if let KeyValue::Set(FieldSetting { field, values, .. }) = &mut value {
+        let texts = Vec::from_iter(values.drain(..).map(|value| value.display().to_string()));
+        for text in &texts {
+            check_app_text(field, text)?;
+            // As on the command line.
+            values.extend(text.split(|c| Some(c) == field.arg.get_value_delimiter()).map(Into::into));
+        }
+    }
+    Ok(value)
 }
 
-fn nearest(key: &str, flags: &[&Arg], other_keys: &[&str]) -> String {
+fn check_app_text(field: &AppField, text: &str) -> anyhow::Result<()> {
+    ensure!(!text.is_empty(), EMPTY);
+    let is_path = matches!(field.traits.kind, ValueKind::Path | ValueKind::InputFile | ValueKind::AppPath);
+    ensure!(!is_path || !Path::new(text).starts_with("~"), "only a shell expands ~; give the full path");
+    Ok(())
+}
+
+fn find(key: &str, fields: &[&'static AppField], other_keys: &[&str]) -> anyhow::Result<&'static AppField> {
+    if let Some(field) = fields.iter().find(|field| field.key() == key) {
+        return Ok(field);
+    }
     let mut known = Vec::from_iter(other_keys.iter().map(|key| key.to_string()));
-    known.extend(flags.iter().filter(|arg| !arg.is_hide_set()).filter_map(|arg| key_of(arg)));
-    known.retain(|known| refusal(known).is_none());
+    known.extend(fields.iter().filter(|field| !field.arg.is_hide_set()).map(|field| field.key()));
     let similarity = |known: &str| strsim::jaro_winkler(&key.to_lowercase(), known);
-    known.into_iter().max_by(|one, other| similarity(one).total_cmp(&similarity(other))).unwrap_or_default()
+    let nearest = known.into_iter().max_by(|one, other| similarity(one).total_cmp(&similarity(other)));
+    bail!("there is no such key; the nearest is {}", nearest.unwrap_or_default())
+}
+
+fn key_value(item: &Item<'_>, field: &'static AppField) -> anyhow::Result<KeyValue> {
+    let (action, line) = (field.arg.get_action(), Some(item.line));
+    let texts = match item.value {
+        DeValue::Boolean(true) if field.is_switch() => {
+            return Ok(KeyValue::Set(FieldSetting { field, values: Vec::new(), line }));
+        }
+        DeValue::Boolean(false) if field.is_switch() => return Ok(KeyValue::Off(field)),
+        _ if !action.takes_values() => bail!("give true or false, without quotes"),
+        DeValue::Array(_) if !matches!(action, ArgAction::Append) => bail!("give one value, not a list"),
+        value => texts(value)?,
+    };
+    if texts.is_empty() {
+        return Ok(KeyValue::Nothing);
+    }
+    for text in &texts {
+        check_value(&field.arg, text)?;
+    }
+    Ok(KeyValue::Set(FieldSetting { field, values: texts.into_iter().map(Into::into).collect(), line }))
 }
 
 /// Runs the flag's own parser.
 fn check_value(arg: &Arg, text: &str) -> anyhow::Result<()> {
-    ensure!(!text.is_empty(), "it is empty; give a value, or remove the key");
-    ensure!(
-        !takes_path(arg) || !Path::new(text).starts_with("~"),
-        "only a shell expands ~; give the full path"
-    );
     let parser = Command::new("").arg(Arg::new("value").value_parser(arg.get_value_parser().clone()));
     let Err(error) = parser.try_get_matches_from(["", "--", text]) else { return Ok(()) };
+    ensure!(!text.is_empty(), EMPTY);
     if let Some(why) = error.source() {
         bail!("{why}");
     }

@@ -1,28 +1,25 @@
 //! `--file`: an app's definition in TOML.
 //!
-//! The file is only another way to give flags. Its keys are looked up in the command's definition, and become words of the
-//! command line, which clap then parses as a whole. So a new flag is a key at once, with the same checks.
+//! The file and the flags are merged into one [`AppDefinition`], which clap then parses as a command line. So a new flag is a key
+//! at once, with the same checks.
 
+mod config;
 mod document;
 #[cfg(test)]
 mod tests;
 
-use anyhow::Context as _;
-use clap::error::{ContextKind, ContextValue, ErrorKind};
+pub(crate) use config::read_config;
+
+use super::definition::{AppDefinition, AppField, FieldOwner, FieldSetting, InFile, SidecarSpec};
+use anyhow::{Context as _, anyhow};
+use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Args as _, Command, FromArgMatches as _};
-use document::{AppDocument, FlagEntry};
-use quire_node_run::RunConfig;
-use serde::{Deserialize, Serialize};
-use std::ffi::{OsStr, OsString};
+use clap::{ArgMatches, Command};
+use document::AppDocument;
+use std::ffi::OsString;
 use std::path::{Component, Path, PathBuf};
 
-/// The switches that are on unless the file turns them off.
-const SAFE_DEFAULTS: [&str; 3] = ["single", "restart", "local-auth"];
-/// The paths that each release of the app resolves again, and that therefore stay relative.
-const APP_PATHS: [&str; 3] = ["db", "dir", "files"];
-
-/// What a file says beyond flags.
+/// What a command line with `--file` says.
 #[derive(Clone, Debug)]
 pub struct AppFile {
     /// The file's directory, with the links that the user has named.
@@ -32,52 +29,25 @@ pub struct AppFile {
     /// Whether `--local-auth` is only the file's default.
     pub implies_local_auth: bool,
     pub sidecars: Vec<SidecarSpec>,
-}
-
-/// A worker or a job. Units and invitations store it as JSON.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SidecarSpec {
-    /// The name of its table.
-    pub name: String,
-    /// Its own flags for `quire run`.
-    pub flags: Vec<String>,
-    pub command: Vec<String>,
-    /// A job's value of `OnCalendar=`; `None` for a worker.
-    pub schedule: Option<String>,
-}
-
-impl SidecarSpec {
-    /// Its name in the cluster, where another app may have a worker of the same name.
-    pub(crate) fn full_name(&self, app: &str) -> String {
-        format!("{app}.{}", self.name)
-    }
-
-    /// The arguments of its `quire run`.
-    pub(crate) fn arguments(&self, app: &str) -> Vec<String> {
-        let mut words = vec![format!("--with={app}"), format!("--app={}", self.full_name(app))];
-        if self.schedule.is_none() {
-            words.push("--restart".into());
-        }
-        [words, self.flags.clone(), vec!["--".into()], self.command.clone()].concat()
-    }
-
-    /// The same, parsed.
-    pub(crate) fn config(&self, app: &str) -> anyhow::Result<RunConfig> {
-        let run = RunConfig::augment_args(Command::new("run").no_binary_name(true));
-        Ok(RunConfig::from_arg_matches(&run.try_get_matches_from(self.arguments(app))?)?)
-    }
+    /// Its keys, merged with the flags.
+    pub definition: AppDefinition,
 }
 
 /// Parses a command line together with the file that it names, if any.
 pub(super) fn parse(
-    definition: Command,
+    parser: Command,
     words: &[OsString],
 ) -> clap::error::Result<(ArgMatches, Option<AppFile>)> {
-    let Some(line) = CommandLine::with_file(&definition, words) else {
-        return Ok((definition.try_get_matches_from(words)?, None));
+    let Some(line) = CommandLine::with_file(&parser, words) else {
+        return Ok((parser.try_get_matches_from(words)?, None));
     };
-    line.parse().map_err(|error| {
+    // The file may have what is missing, but can't correct anything else.
+    if let Err(error) = parser.clone().args_override_self(true).try_get_matches_from(words)
+        && error.kind() != ErrorKind::MissingRequiredArgument
+    {
+        return Err(error);
+    }
+    line.parse(parser).map_err(|error| {
         error.downcast().unwrap_or_else(|error| {
             let text = format!("{}: {error:#}\n", line.path.display());
             clap::Error::raw(ErrorKind::InvalidValue, quire_node_util::escape::visible(&text))
@@ -87,9 +57,8 @@ pub(super) fn parse(
 
 /// A command line with `--file`.
 struct CommandLine<'a> {
-    definition: &'a Command,
-    /// Its words before any `--`.
-    flags: &'a [OsString],
+    /// The name of this program.
+    program: &'a OsString,
     /// The app's command, if it has one.
     command: &'a [OsString],
     /// What it and the environment give the subcommand.
@@ -99,56 +68,57 @@ struct CommandLine<'a> {
 }
 
 impl<'a> CommandLine<'a> {
-    fn with_file(definition: &'a Command, words: &'a [OsString]) -> Option<CommandLine<'a>> {
+    fn with_file(parser: &Command, words: &'a [OsString]) -> Option<CommandLine<'a>> {
         let mut parts = words.splitn(2, |word| word == "--");
         let (flags, command) = (parts.next()?, parts.next().unwrap_or_default());
         flags.iter().find(|word| *word == "--file" || word.as_encoded_bytes().starts_with(b"--file="))?;
         // Required flags may still be missing.
-        let partial = definition.clone().ignore_errors(true).try_get_matches_from(words).ok()?;
+        let partial =
+            parser.clone().args_override_self(true).ignore_errors(true).try_get_matches_from(words).ok()?;
         let (given, is_install) = match partial.subcommand()? {
             ("run", run) => (run.clone(), false),
             ("service", service) => (service.subcommand_matches("install")?.clone(), true),
             _ => return None,
         };
         let path = given.get_one::<PathBuf>("file")?.clone();
-        Some(CommandLine { definition, flags, command, given, is_install, path })
+        Some(CommandLine { program: flags.first()?, command, given, is_install, path })
     }
 
-    fn parse(&self) -> anyhow::Result<(ArgMatches, Option<AppFile>)> {
+    fn parse(&self, parser: Command) -> anyhow::Result<(ArgMatches, Option<AppFile>)> {
         let here = quire_node_run::working_directory().unwrap_or_default();
         let text = quire_node_util::text::read(&self.path)?;
         let directory = directory_of(&here.join(&self.path))?;
-        let (all, own) = (self.arguments(true), self.arguments(self.is_install));
-        let document = AppDocument::parse(&text, &all)?;
+        let document = AppDocument::parse(&text)?;
         let command = self.choose_command(&document)?;
 
-        let is_open = |name: &str| own.iter().any(|arg| arg.get_long() == Some(name) && !self.is_given(arg));
-        let defaults = SAFE_DEFAULTS.into_iter().filter(|name| is_open(name) && document.get(name).is_none());
-        let defaults = Vec::from_iter(defaults);
-        let mut words = Vec::from_iter(defaults.iter().map(|name| OsString::from(format!("--{name}"))));
-        let entries = Vec::from_iter(document.entries.iter().filter(|entry| is_open(entry.name())));
-        for entry in &entries {
-            words.extend(entry.words(&directory));
-        }
-        if self.is_install && is_open("chdir") {
-            words.push(flag("chdir", directory.as_os_str()));
-        }
-        if !self.is_install {
-            words.extend(self.absolute_paths(&own, &here));
+        let mut definition = self.flags(&here);
+        let mut implies_local_auth = false;
+        for field in AppField::all().filter(|field| self.is_open(field)) {
+            if let Some(setting) = document.definition.get(field.id()) {
+                definition.add(setting.clone().anchored(&directory));
+            } else if field.traits.in_file == InFile::OnByDefault && !document.turned_off.contains(&field) {
+                definition.add(FieldSetting::switch(field));
+                implies_local_auth |= field.id() == AppField::LOCAL_AUTH;
+            } else if field.id() == AppField::CHDIR {
+                definition.add(FieldSetting { field, values: vec![directory.clone().into()], line: None });
+            }
         }
 
+        let subcommand: &[&str] = if self.is_install { &["service", "install"] } else { &["run"] };
+        let mut words = vec![self.program.clone()];
+        words.extend(subcommand.iter().map(OsString::from));
+        words.extend([definition.words(), vec!["--".into()], command].concat());
         let matches =
-            self.matches(&words, &command).map_err(|error| self.blame(error, &entries, &command))?;
-        let file = AppFile {
-            directory,
-            run_as: document.get("run-as").and_then(FlagEntry::text).map(String::from),
-            implies_local_auth: defaults.contains(&"local-auth"),
-            sidecars: document.sidecars,
-        };
+            parser.try_get_matches_from(words).map_err(|error| match self.missing_key(&definition) {
+                Some(missing) if error.kind() == ErrorKind::MissingRequiredArgument => missing,
+                _ => error.into(),
+            })?;
+        let run_as = document.text(AppField::RUN_AS).map(String::from);
+        let file = AppFile { directory, run_as, implies_local_auth, sidecars: document.sidecars, definition };
         Ok((matches, Some(file)))
     }
 
-    fn choose_command(&self, document: &AppDocument<'_>) -> anyhow::Result<Vec<OsString>> {
+    fn choose_command(&self, document: &AppDocument) -> anyhow::Result<Vec<OsString>> {
         match (&document.command[..], self.command) {
             ([], []) => {
                 anyhow::bail!("it has no command; add a line such as command = [\"python3\", \"app.py\"]")
@@ -162,84 +132,64 @@ impl<'a> CommandLine<'a> {
         }
     }
 
-    /// The flags of `quire service install`, or of `quire run`.
-    fn arguments(&self, of_install: bool) -> Vec<&'a Arg> {
-        let path: &[&str] = if of_install { &["service", "install"] } else { &["run"] };
-        let command = path.iter().try_fold(self.definition, |parent, name| parent.find_subcommand(name));
-        command.into_iter().chain([self.definition]).flat_map(Command::get_arguments).collect()
+    /// The command's own flags. `quire run` leaves the shell's directory, so there the paths of flags and variables are anchored.
+    fn flags(&self, here: &Path) -> AppDefinition {
+        let given = AppDefinition::given(&self.given);
+        if self.is_install {
+            return given;
+        }
+        let mut flags = AppDefinition::default();
+        for setting in given.settings() {
+            flags.add(setting.clone().anchored(here));
+        }
+        for variable in
+            AppField::all().filter_map(|it| FieldSetting::of(it, &self.given, ValueSource::EnvVariable))
+        {
+            let anchored = variable.clone().anchored(here);
+            if anchored.values != variable.values {
+                flags.add(anchored);
+            }
+        }
+        flags
     }
 
-    /// Whether a flag overrides the file. The shell's variables don't become settings of a service.
-    fn is_given(&self, arg: &Arg) -> bool {
-        match self.given.value_source(arg.get_id().as_str()) {
-            Some(ValueSource::CommandLine) => true,
-            Some(ValueSource::EnvVariable) => !self.is_install,
-            _ => false,
+    /// Whether the file decides a field. The shell's variables don't become settings of a service.
+    fn is_open(&self, field: &AppField) -> bool {
+        if field.owner == FieldOwner::Installer && !self.is_install {
+            return false;
+        }
+        match self.given.value_source(field.id()) {
+            Some(ValueSource::CommandLine) => false,
+            Some(ValueSource::EnvVariable) => self.is_install,
+            _ => true,
         }
     }
 
-    /// Repeats the flags whose paths are relative to the shell's directory, which `quire run` leaves.
-    fn absolute_paths(&self, arguments: &[&Arg], here: &Path) -> Vec<OsString> {
-        let mut words = Vec::new();
-        for arg in arguments {
-            for value in self.given.get_raw(arg.get_id().as_str()).into_iter().flatten() {
-                if let (Some(name), Some(path)) = (arg.get_long(), anchored(arg, value, here)) {
-                    words.push(flag(name, path.as_os_str()));
+    /// Names a key that is required, and the line that requires it.
+    fn missing_key(&self, definition: &AppDefinition) -> Option<anyhow::Error> {
+        let lacks = |keys: &str| anyhow!("it lacks {keys}; add that key, or give it as a flag");
+        let is_missing = |field: &AppField| self.is_open(field) && definition.get(field.id()).is_none();
+        if let Some(field) = AppField::all().find(|field| field.arg.is_required_set() && is_missing(field)) {
+            return Some(lacks(&field.key()));
+        }
+        let mut settings = Vec::from_iter(definition.settings());
+        settings.sort_by_key(|setting| setting.line);
+        for setting in settings {
+            for ids in setting.field.traits.needs {
+                let choices =
+                    Vec::from_iter(ids.iter().filter_map(|id| AppField::all().find(|it| it.id() == *id)));
+                if !choices.iter().all(|field| is_missing(field)) {
+                    continue;
                 }
+                let keys = Vec::from_iter(choices.iter().map(|field| field.key())).join(" or ");
+                return Some(match setting.line {
+                    Some(line) => anyhow!("line {line}: {} needs {keys}", setting.field.key()),
+                    None => lacks(&keys),
+                });
             }
         }
-        words
+        None
     }
-
-    fn matches(&self, added: &[OsString], command: &[OsString]) -> clap::error::Result<ArgMatches> {
-        let words = [self.flags, added, &["--".into()], command].concat();
-        self.definition.clone().args_override_self(true).try_get_matches_from(words)
-    }
-
-    /// If a required flag is missing, names its key, and the line that requires it.
-    fn blame(&self, error: clap::Error, entries: &[&FlagEntry<'_>], command: &[OsString]) -> anyhow::Error {
-        let Some(missing) = missing_flags(&error).first() else { return error.into() };
-        let needs_it = |words: &[OsString]| {
-            self.matches(words, command).is_err_and(|error| missing_flags(&error).contains(missing))
-        };
-        // Such as `--app-addr <HOST:PORT>`, or `<--listen <ADDR>|--health <URL>>`.
-        let names = missing.split(['<', '|', ' ', '[']).filter_map(|word| word.strip_prefix("--"));
-        let keys = Vec::from_iter(names).join(" or ").replace('-', "_");
-        match entries.iter().find(|entry| needs_it(&entry.words(Path::new("")))) {
-            Some(entry) if !needs_it(&[]) => {
-                anyhow::anyhow!("line {}: {} needs {keys}", entry.line, entry.key())
-            }
-            _ => anyhow::anyhow!("it lacks {keys}; add that key, or give it as a flag"),
-        }
-    }
-}
-
-fn missing_flags(error: &clap::Error) -> &[String] {
-    match (error.kind(), error.get(ContextKind::InvalidArg)) {
-        (ErrorKind::MissingRequiredArgument, Some(ContextValue::Strings(flags))) => flags,
-        _ => &[],
-    }
-}
-
-/// One word, so that a value can't be taken for a flag.
-fn flag(name: &str, value: &OsStr) -> OsString {
-    let mut word = OsString::from(format!("--{name}="));
-    word.push(value);
-    word
-}
-
-/// The value as a path from `base`, if it is a path that must not depend on the working directory.
-fn anchored(arg: &Arg, value: &OsStr, base: &Path) -> Option<PathBuf> {
-    let is_path = match arg.get_long()? {
-        "archive" | "restore-from" => value.as_encoded_bytes().starts_with(b"."),
-        name if APP_PATHS.contains(&name) => false,
-        _ => takes_path(arg) && !Path::new(value).starts_with("~"),
-    };
-    is_path.then(|| base.join(value).components().collect())
-}
-
-fn takes_path(arg: &Arg) -> bool {
-    arg.get_value_names().is_some_and(|names| names == ["FILE"] || names == ["DIR"])
 }
 
 /// A file's directory. Links stay, unless a `..` follows them: systemd refuses that in a path.

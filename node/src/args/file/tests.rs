@@ -1,4 +1,4 @@
-use crate::args::{Cli, CliCommand, RunArgs};
+use crate::args::{AppField, Cli, CliCommand, NodeArgs, RunArgs};
 use std::ffi::OsString;
 use std::path::Path;
 
@@ -89,5 +89,78 @@ fn mistakes_are_refused_with_their_lines() {
     ] {
         let error = with_file(&format!("app = 'shop'\ncommand = 'a'\n{text}"), "").unwrap_err();
         assert!(error.contains(expected) && !error.contains("hunter2"), "{text}: {error}");
+    }
+}
+
+/// Regression: these followed the working directory of the command.
+#[test]
+fn an_encrypted_archive_and_extensions_are_relative_to_the_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let text = "command = 'a'\narchive = 'age+./backups'\nload_extension = ['./a.so', 'b.so', 'system.so']";
+    for (name, text) in [("quire.toml", text), ("b.so", "")] {
+        std::fs::write(dir.path().join(name), text).unwrap();
+    }
+    let node = parse(&format!("quire run --file {}/quire.toml", dir.path().display())).unwrap().node;
+    assert_eq!(node.archive.unwrap(), format!("age+{}/backups", dir.path().display()));
+    assert_eq!(node.load_extension, [dir.path().join("a.so"), dir.path().join("b.so"), "system.so".into()]);
+}
+
+/// clap decides what is required, and the fields must agree with it.
+#[test]
+fn each_missing_key_is_named() {
+    for field in AppField::all() {
+        let mut keys = vec![field.key()];
+        loop {
+            let lines = keys.iter().map(|key| format!("{key} = {}\n", valid_value(key)));
+            let default = if keys.contains(&"single".into()) { "" } else { "single = false\n" };
+            let text = format!("command = 'a'\n{default}{}", String::from_iter(lines));
+            let Err(error) = with_file(&text, "") else { break };
+            assert!(!error.contains("required"), "{keys:?}: {error}");
+            let Some((_, needed)) = error.split_once(" needs ") else { break };
+            keys.push(needed.split_whitespace().next().unwrap().into());
+        }
+        assert_eq!(keys.len() > 1, !field.traits.needs.is_empty(), "{keys:?}");
+    }
+}
+
+fn valid_value(key: &str) -> String {
+    let field = AppField::all().find(|field| field.key() == key).unwrap();
+    if field.is_switch() {
+        return "true".into();
+    }
+    let parser =
+        clap::Command::new("").arg(clap::Arg::new("a").value_parser(field.arg.get_value_parser().clone()));
+    let values = ["127.0.0.1:1", "127.0.0.1:1=127.0.0.1:2", "127.0.0.1", "1", "/", "headers"];
+    format!(
+        "'{}'",
+        values.iter().find(|value| parser.clone().try_get_matches_from(["", value]).is_ok()).unwrap()
+    )
+}
+
+#[test]
+fn a_nodes_file_has_only_its_keys_and_may_depend_on_flags() {
+    let read = |text: &str| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, text).unwrap();
+        super::read_config(file.path()).map_err(|error| format!("{error:#}"))
+    };
+    let text = "http_addr = 'localhost:4001'\narchive_keep_days = 30\nhttp_cert = 'a'\narchive_takeover = true\n\
+                witness = false\nload_extension = ['a,b']\nchanges = []\nnotify = ''";
+    let expected = NodeArgs {
+        http_addr: Some(([127, 0, 0, 1], 4001).into()),
+        archive_keep_days: Some(30),
+        http_cert: Some("a".into()),
+        archive_takeover: true,
+        load_extension: vec!["a,b".into()],
+        notify: Some(String::new()),
+        ..NodeArgs::default()
+    };
+    assert_eq!(format!("{:?}", read(text).unwrap()), format!("{expected:?}"));
+    for key in ["config", "log", "db"] {
+        assert!(
+            read(&format!("{key} = 'a'"))
+                .unwrap_err()
+                .starts_with(&format!("line 1: {key}: there is no such key"))
+        );
     }
 }

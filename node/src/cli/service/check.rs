@@ -10,7 +10,7 @@ use super::{
     NODE_UNIT, NODE_USER, UNIT_DIR, app_units, check_not_foreign, mounts, new_settings, sidecars, syntax,
     unit_name, variables,
 };
-use crate::args::ServiceCheckArgs;
+use crate::args::{AppField, ServiceCheckArgs, ValueKind};
 use crate::cli::configure::SERVICE_DIR;
 use crate::cli::display::quoted;
 use crate::cli::print_line;
@@ -116,6 +116,9 @@ fn check_own_program(quire: &str) -> anyhow::Result<()> {
 /// Checks the addresses and the files that the command gives the node.
 fn check_node(plan: &ServicePlan, mistakes: &mut Mistakes) -> anyhow::Result<()> {
     let setting = |name: &str| plan.settings.iter().rfind(|it| it.name == name).map(|it| it.value.as_str());
+    let values = |kind| {
+        AppField::all().filter(move |it| it.traits.kind == kind).filter_map(|it| setting(it.variable()?))
+    };
     let address = |name: &str| setting(name).map(|it| parse_listen_addr(it).context(name.to_owned()));
     let mut ports = PortCheck::new(main_process(NODE_UNIT)?.as_slice());
     for (flag, name) in [("--http-addr", "QUIRE_HTTP_ADDR"), ("--monitor-addr", "QUIRE_MONITOR_ADDR")] {
@@ -126,20 +129,18 @@ fn check_node(plan: &ServicePlan, mistakes: &mut Mistakes) -> anyhow::Result<()>
     if let Some(address) = address("QUIRE_RAFT_ADDR") {
         mistakes.check(address.and_then(|address| ports.udp("--raft-addr", address)));
     }
-    for path in ["QUIRE_AUTH", "QUIRE_HTTP_CERT", "QUIRE_HTTP_KEY"].into_iter().filter_map(setting) {
+    for path in values(ValueKind::InputFile) {
         if !exists(&Path::new("/").join(path))? {
             mistakes.add(format!("{path}: the node's settings name this file, but it is missing. Create it"));
         }
     }
     // Root doesn't run the libraries. SQLite adds a missing suffix, and searches for a bare name.
-    for path in
-        setting("QUIRE_LOAD_EXTENSION").unwrap_or_default().split(',').filter(|it| it.starts_with('/'))
-    {
+    for path in values(ValueKind::Library).flat_map(|list| list.split(',')).filter(|it| it.starts_with('/')) {
         if !exists(Path::new(path))? && !exists(Path::new(&format!("{path}.so")))? {
             mistakes.add(format!("--load-extension {path}: this file is missing. Install it"));
         }
     }
-    if ["QUIRE_ARCHIVE", "QUIRE_RESTORE_FROM"].into_iter().filter_map(setting).any(is_encrypted) {
+    if values(ValueKind::Archive).any(is_encrypted) {
         // It may be in a line that somebody has added to the node's settings.
         let keys = syntax::value(new_settings(plan)?, KEY_VARIABLE).unwrap_or_default();
         mistakes.check(ArchiveKeys::parse(&keys).context("--env-file"));

@@ -2,10 +2,11 @@
 
 use super::attachment::{AttachedFile, ServiceAttachment};
 use super::key_filter::{KeyFilter, OMITTED_WORD};
-use super::plan::{SETTINGS_FILE, is_local_variable};
+use super::plan::SETTINGS_FILE;
 use super::readers::FileAccess;
 use super::unit::variables_file;
 use super::{AppUnit, NODE_UNIT, UNIT_DIR, app_units, read, sidecars, syntax, systemd};
+use crate::args::AppField;
 use anyhow::{Context as _, ensure};
 use nix::unistd::User;
 use quire_node_archive::key::KEY_VARIABLE;
@@ -147,7 +148,8 @@ fn portable_lines(path: &Path, filter: &mut KeyFilter) -> anyhow::Result<String>
     let has_key = syntax::literal_variables(&text)?.iter().any(|variable| variable.name == KEY_VARIABLE);
     ensure!(!has_key, "no invitation carries its {KEY_VARIABLE}");
     for line in text.split_inclusive('\n') {
-        if !syntax::literal_variables(line)?.iter().any(|variable| is_local_variable(&variable.name)) {
+        let field = syntax::literal_variables(line)?.pop().and_then(|it| AppField::of_variable(&it.name));
+        if !field.is_some_and(|field| field.traits.is_local) {
             portable += line;
         }
     }

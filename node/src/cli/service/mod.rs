@@ -17,6 +17,9 @@
 
 mod attachment;
 mod check;
+#[cfg(test)]
+mod definition_tests;
+mod flags;
 mod invite;
 mod key_filter;
 mod mounts;
@@ -36,10 +39,11 @@ pub(super) use invite::commands_for_next_machine;
 
 use super::configure::{SERVICE_DIR, configure};
 use super::print_line;
-use crate::args::{InstallArgs, NodeArgs, ServiceAction};
+use crate::args::{AppField, InstallArgs, NodeArgs, ServiceAction, ValueKind};
 use anyhow::{Context as _, bail, ensure};
 use nix::unistd::{Group, User, geteuid};
 use plan::{JOIN_FILE, SETTINGS_FILE, ServicePlan};
+use quire_node_archive::key::KEY_VARIABLE;
 use quire_node_engine::node::access::AccessError;
 use quire_node_engine::node::identity::Identity;
 use quire_node_run::preflight::Mistakes;
@@ -63,17 +67,6 @@ const ARCHIVE_DROP_IN: &str = "quire.service.d/archive.conf";
 const START_DROP_IN: &str = "quire.service.d/start.conf";
 /// The node's user, and the group of its apps.
 const NODE_USER: &str = "quire";
-/// Without one of these, a node would be unprotected, or cut off from its cluster.
-const ESSENTIAL_SETTINGS: [&str; 8] = [
-    "QUIRE_CONFIG",
-    "QUIRE_ARCHIVE",
-    "QUIRE_ARCHIVE_KEY",
-    "QUIRE_AUTH",
-    "QUIRE_HTTP_CERT",
-    "QUIRE_CLUSTER_KEY",
-    "QUIRE_RAFT_ADDR",
-    "QUIRE_RAFT_ADV_ADDR",
-];
 
 pub(super) fn run(action: &ServiceAction) -> anyhow::Result<ExitCode> {
     match action {
@@ -110,7 +103,7 @@ fn print(plan: &ServicePlan) -> anyhow::Result<()> {
     if plan.has_settings {
         print_line!(
             "### {SETTINGS_FILE}\n{}",
-            syntax::with_block("", &plan.public_settings(), &plan.public_node_flags())
+            syntax::with_block("", &plan.public_settings(), &plan.public_node_flags)
         );
     }
     if plan.join.is_some() {
@@ -277,7 +270,10 @@ fn check_settings(plan: &ServicePlan, exported: &[String]) -> anyhow::Result<Vec
     }
     let names = entries(old.as_bytes()).filter_map(|entry| entry.name().map(String::from));
     let lost = Vec::from_iter(names.filter(|name| value(name).is_none()));
-    if let Some(name) = lost.iter().find(|name| ESSENTIAL_SETTINGS.contains(&name.as_str())) {
+    let is_essential = |name: &str| {
+        name == KEY_VARIABLE || AppField::of_variable(name).is_some_and(|it| it.traits.is_essential)
+    };
+    if let Some(name) = lost.iter().find(|name| is_essential(name)) {
         bail!(
             "the node's flags replace its earlier ones, so it would lose {name}. Give all of them again, or delete that \
              line from {SETTINGS_FILE}"
@@ -451,7 +447,10 @@ fn store_join(join: &str) -> anyhow::Result<bool> {
 fn new_settings(plan: &ServicePlan) -> anyhow::Result<String> {
     let old = read(Path::new(SETTINGS_FILE))?.unwrap_or_default();
     let keep = |name: &str| Some(Variable { name: name.into(), value: syntax::value(&old, name)? });
-    let addresses = ["QUIRE_RAFT_ADDR", "QUIRE_RAFT_ADV_ADDR"].into_iter().filter(|_| plan.keeps_addresses);
+    let is_kept = |field: &&AppField| {
+        plan.keeps_addresses && field.traits.is_local && field.traits.kind == ValueKind::Address
+    };
+    let addresses = AppField::all().filter(is_kept).filter_map(AppField::variable);
     let is_missing = |name: &&str| plan.settings.iter().all(|setting| setting.name != *name);
     let settings =
         Vec::from_iter(plan.settings.iter().cloned().chain(addresses.filter(is_missing).filter_map(keep)));

@@ -1,47 +1,25 @@
-//! Checks the flags of `quire service install`, and divides them between the node, the app and the next machine. Changes
-//! nothing.
+//! Checks the flags of `quire service install`, and works out what is to be installed. Changes nothing.
 
 use super::attachment::{self, AttachedFile, ServiceAttachment};
+use super::flags::{HIDDEN, ServiceFlags, absolute_text, utf8};
 use super::sidecars::{self, SidecarPlan};
 use super::syntax::{self, MARK, NEXT_MACHINE, SIDECARS, Variable, path_word};
 use super::unit::{UnitTemplate, paths};
 use super::{NODE_USER, mounts, shell_syntax};
-use crate::args::{GivenFlag, InstallArgs, NodeArgs};
+use crate::args::{AppField, InService, InstallArgs, NodeArgs, ValueKind};
 use crate::cli::configure::{SERVICE_DIR, configure};
 use crate::cli::definition;
 use crate::cli::display::quoted;
-use anyhow::{Context as _, anyhow, bail, ensure};
-use quire_node_archive::url::{archive_url, directory_of, is_encrypted, without_credentials};
+use anyhow::{Context as _, bail, ensure};
+use quire_node_archive::url::directory_of;
 use quire_node_engine::config::Config;
-use quire_node_engine::config::args::parse_listen_addr;
-use quire_node_util::extensions;
 use quire_node_util::files::may_exist;
 use quire_node_util::text;
-use std::ffi::OsStr;
 use std::io::{Read as _, stdin};
-use std::path::{Path, PathBuf, absolute};
+use std::path::{Path, PathBuf};
 
 pub(super) const SETTINGS_FILE: &str = "/etc/default/quire";
 pub(super) const JOIN_FILE: &str = "/etc/quire/join";
-
-/// Flags that the service decides.
-const FIXED: [&str; 2] = ["data-dir", "socket-group"];
-/// Flags of the node that name files.
-const FILES: [&str; 5] = ["config", "cluster-key", "auth", "http-cert", "http-key"];
-/// Flags that the next machine doesn't get, as they identify this one, or say how its cluster began.
-const LOCAL: [&str; 9] = [
-    "node-id",
-    "node-name",
-    "raft-addr",
-    "raft-adv-addr",
-    "http-adv-addr",
-    "bootstrap-expect",
-    "cluster-key",
-    "archive-takeover",
-    "restore-from",
-];
-/// Flags whose value may be one of this machine's addresses.
-const ADDRESSES: [&str; 5] = ["http-addr", "monitor-addr", "listen", "app-addr", "forward"];
 
 /// What is to be installed.
 #[derive(Clone, Debug)]
@@ -60,6 +38,8 @@ pub(super) struct ServicePlan {
     pub settings: Vec<Variable>,
     /// The flags that give the next machine's node those settings, each after a space.
     pub next_node_flags: String,
+    /// The same, without secrets.
+    pub public_node_flags: String,
     /// The invitation or the addresses to join.
     pub join: Option<String>,
     /// The files that came with the invitation.
@@ -102,9 +82,8 @@ impl ServicePlan {
         ensure!(is_literal, "--chdir: systemd can't name this directory; rename it");
 
         let (join, attachment) = read_invitation(&args.run.node)?;
-        let mut run = vec!["--restart".to_owned(), "--app".to_owned(), app.clone()];
-        let mut next = format!("--app {app} --run-as {user} --chdir {}", quoted(&directory));
-        let mut next_node_flags = String::new();
+        let flags = ServiceFlags::new(&args.definition)?;
+        let mut env_file_flag = String::new();
         let mut settings = Vec::new();
         if let Some(path) = &args.env_file {
             let flag = || format!("--env-file {}", path.display());
@@ -117,43 +96,18 @@ impl ServicePlan {
             for warning in shell_syntax::check(&text, &installed).with_context(flag)? {
                 eprintln!("quire: warning: {}: {warning}", flag());
             }
-            next_node_flags += &format!(" --env-file {}", quoted(&absolute_text(path)?));
+            env_file_flag = format!(" --env-file {}", quoted(&absolute_text(path)?));
         }
         let secrets = settings.len();
-        for flag in args.given.iter().filter(|it| !is_implied(it)) {
-            let (name, value) = (flag.name.as_str(), value_of(flag)?);
-            if name == "socket-group" {
-                // The node's group is fixed, so the users of this one join that.
-                next += &for_next_machine(name, value.as_deref());
-                continue;
-            }
-            match &flag.node_variable {
-                Some(variable) => {
-                    match settings[secrets..].last_mut().filter(|last| last.name == *variable) {
-                        Some(list) => list.value.extend([",", value.as_deref().unwrap_or_default()]),
-                        None => {
-                            let value = value.clone().unwrap_or("true".into());
-                            settings.push(Variable { name: variable.clone(), value });
-                        }
-                    }
-                }
-                None => run.extend(flag_words(name, value.as_deref())),
-            }
-            if !LOCAL.contains(&name) {
-                let flags = if flag.node_variable.is_some() { &mut next_node_flags } else { &mut next };
-                *flags += &for_next_machine(name, value.as_deref());
-            }
-        }
-        for fixed in FIXED {
-            let variable = variable_of(fixed);
-            ensure!(
-                settings.iter().all(|setting| setting.name != variable),
-                "--{fixed} and {variable} don't apply: the service uses {SERVICE_DIR}, so mount its disk there, and the \
-                 group quire"
-            );
-        }
-        run.push("--".into());
-        next += " --join-file - --";
+        settings.extend(flags.node);
+        check_not_fixed(&settings)?;
+        let mut run =
+            [vec!["--restart".into(), "--app".into(), app.clone()], flags.app, vec!["--".into()]].concat();
+        let mut next = format!(
+            "--app {app} --run-as {user} --chdir {}{} --join-file - --",
+            quoted(&directory),
+            flags.next_app
+        );
         for word in &args.run.config.app {
             run.push(utf8(word)?);
             next += &format!(" {}", quoted(&utf8(word)?));
@@ -200,7 +154,8 @@ impl ServicePlan {
             has_settings: !keeps_settings,
             keeps_addresses: join.is_some() || file.is_some(),
             settings,
-            next_node_flags,
+            next_node_flags: format!("{env_file_flag}{}", flags.next_node),
+            public_node_flags: format!("{env_file_flag}{}", flags.public_next_node),
             join,
             files: attachment.files,
             config,
@@ -225,21 +180,13 @@ impl ServicePlan {
         paths.filter(move |path| self.join.is_none() && !is_restore && path.symlink_metadata().is_err())
     }
 
-    /// [`ServicePlan::next_node_flags`] without the value of `--notify`.
-    pub(super) fn public_node_flags(&self) -> String {
-        let urls = self.settings.iter().filter(|it| it.name == "QUIRE_NOTIFY");
-        let flag = |url: &str| for_next_machine("notify", Some(url));
-        urls.fold(self.next_node_flags.clone(), |flags, url| {
-            flags.replace(&flag(&url.value), &flag("(hidden)"))
-        })
-    }
-
-    /// The settings without the values of `--env-file` and `--notify`.
+    /// The settings without the values of `--env-file` and other secrets.
     pub(super) fn public_settings(&self) -> Vec<Variable> {
         let mut settings = self.settings.clone();
         for (at, setting) in settings.iter_mut().enumerate() {
-            if at < self.secrets || setting.name == "QUIRE_NOTIFY" {
-                setting.value = "(hidden)".into();
+            let kind = AppField::of_variable(&setting.name).map(|field| field.traits.kind);
+            if at < self.secrets || kind == Some(ValueKind::Secret) {
+                setting.value = HIDDEN.into();
             }
         }
         settings
@@ -288,61 +235,18 @@ fn app_name(args: &InstallArgs) -> anyhow::Result<String> {
     }
 }
 
-/// The environment variable of a node's flag.
-fn variable_of(flag: &str) -> String {
-    format!("QUIRE_{}", flag.to_uppercase().replace('-', "_"))
-}
-
-/// Whether the next machine doesn't get this variable of the node.
-pub(super) fn is_local_variable(name: &str) -> bool {
-    LOCAL.iter().chain(&["join", "join-file"]).any(|flag| variable_of(flag) == name)
-}
-
-/// Whether a flag is neither a setting of the node nor passed on as it is.
-fn is_implied(flag: &GivenFlag) -> bool {
-    match flag.name.as_str() {
-        "data-dir" => flag.value.as_ref().is_some_and(|it| Path::new(it) == Path::new(SERVICE_DIR)),
-        name => ["file", "sidecars", "app", "restart", "join", "join-file"].contains(&name),
-    }
-}
-
-/// A flag's value, as a service needs it.
-fn value_of(flag: &GivenFlag) -> anyhow::Result<Option<String>> {
-    let Some(value) = &flag.value else { return Ok(None) };
-    let (name, text) = (flag.name.as_str(), utf8(value)?);
-    let has_control = flag.node_variable.is_some() && text.contains(char::is_control);
-    ensure!(!has_control, "--{name}: its value has a control character");
-    Ok(match name {
-        "single" if text.is_empty() => None,
-        "archive" | "restore-from" if is_encrypted(&text) => Some(archive_url(&text)),
-        "archive" | "restore-from" if !text.starts_with('.') => Some(without_credentials(&text)),
-        "archive" | "restore-from" => Some(absolute_text(Path::new(value))?),
-        "load-extension" => Some(utf8(extensions::resolve(Path::new(value)).as_os_str())?),
-        _ if FILES.contains(&name) => Some(absolute_text(Path::new(value))?),
-        _ => Some(text),
-    })
-}
-
-fn flag_words(name: &str, value: Option<&str>) -> Vec<String> {
-    match value {
-        None => vec![format!("--{name}")],
-        Some(value) if name == "single" || value.starts_with('-') => vec![format!("--{name}={value}")],
-        Some(value) => vec![format!("--{name}"), value.into()],
-    }
-}
-
-/// A flag for the shell of another machine, after a space. That shell fills in its own address.
-fn for_next_machine(name: &str, value: Option<&str>) -> String {
-    let portable = |text| match parse_listen_addr(text) {
-        Ok(own) if !own.ip().is_loopback() && !own.ip().is_unspecified() => {
-            format!("\"${{ip:?set it to the address of this machine}}:{}\"", own.port())
+fn check_not_fixed(settings: &[Variable]) -> anyhow::Result<()> {
+    for Variable { name, .. } in settings {
+        if let Some(field) = AppField::of_variable(name)
+            && matches!(field.traits.in_service, InService::Fixed(_) | InService::Members)
+        {
+            bail!(
+                "--{} and {name} don't apply: the service uses {SERVICE_DIR}, so mount its disk there, and the group quire",
+                field.flag()
+            );
         }
-        _ => quoted(text).to_string(),
-    };
-    match value.filter(|_| ADDRESSES.contains(&name)) {
-        Some(value) => format!(" --{name} {}", Vec::from_iter(value.split('=').map(portable)).join("=")),
-        None => flag_words(name, value).iter().map(|word| format!(" {}", quoted(word))).collect(),
     }
+    Ok(())
 }
 
 /// The values of `--join` and `--join-file`, and what is attached to the latter.
@@ -358,12 +262,4 @@ fn read_invitation(node: &NodeArgs) -> anyhow::Result<(Vec<String>, ServiceAttac
     let words = Vec::from_iter(read.split([',', '\n']).map(text::unquote).filter(|word| !word.is_empty()));
     ensure!(!words.is_empty(), "--join-file {}: it has no invitation", path.display());
     Ok((words.into_iter().map(str::to_owned).chain(node.join.clone()).collect(), attachment))
-}
-
-fn absolute_text(path: &Path) -> anyhow::Result<String> {
-    utf8(absolute(path).with_context(|| format!("{path:?}"))?.as_os_str())
-}
-
-fn utf8(word: &OsStr) -> anyhow::Result<String> {
-    word.to_str().map(str::to_owned).ok_or_else(|| anyhow!("{word:?} is not UTF-8, as systemd requires"))
 }

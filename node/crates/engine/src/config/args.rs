@@ -1,7 +1,6 @@
 //! The raw flags of `quire node`, before validation.
 
 use clap::Args;
-use serde::{Deserialize, Deserializer};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
@@ -17,18 +16,11 @@ pub fn parse_listen_addr(text: &str) -> Result<SocketAddr, InvalidAddress> {
     first.copied().ok_or(InvalidAddress)
 }
 
-fn deserialize_listening<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SocketAddr>, D::Error> {
-    let text = String::deserialize(from)?;
-    parse_listen_addr(&text).map(Some).map_err(|why| serde::de::Error::custom(format!("{text:?}: {why}")))
-}
-
 /// Flags of `quire node`. The TOML file has the same names, with `_` for `-`.
-#[derive(Clone, Debug, Default, Args, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, Default, Args)]
 pub struct NodeArgs {
     /// Read further settings from a TOML file; flags and environment take precedence.
     #[arg(long, env = "QUIRE_CONFIG", value_name = "FILE")]
-    #[serde(skip)]
     pub config: Option<PathBuf>,
     /// Data directory of the node [default: ~/.local/share/quire].
     #[arg(long, env = "QUIRE_DATA_DIR", value_name = "DIR")]
@@ -42,11 +34,9 @@ pub struct NodeArgs {
     pub node_name: Option<String>,
     /// Listen for HTTP here [default: 127.0.0.1:4001].
     #[arg(long, env = "QUIRE_HTTP_ADDR", value_name = "ADDR", value_parser = parse_listen_addr)]
-    #[serde(deserialize_with = "deserialize_listening")]
     pub http_addr: Option<SocketAddr>,
     /// Also serve /readyz and /metrics here, without users, HTTPS or the names of databases [default: off].
     #[arg(long, env = "QUIRE_MONITOR_ADDR", value_name = "ADDR", value_parser = parse_listen_addr)]
-    #[serde(deserialize_with = "deserialize_listening")]
     pub monitor_addr: Option<SocketAddr>,
     /// Post a message to this webhook, such as Slack's, when the cluster's health changes or an app fails over. Give it to
     /// every node [default: off].
@@ -54,7 +44,6 @@ pub struct NodeArgs {
     pub notify: Option<String>,
     /// Listen for other nodes here, on UDP [default: 127.0.0.1:4002].
     #[arg(long, env = "QUIRE_RAFT_ADDR", value_name = "ADDR", value_parser = parse_listen_addr)]
-    #[serde(deserialize_with = "deserialize_listening")]
     pub raft_addr: Option<SocketAddr>,
     /// Address of HTTP for others [default: as --http-addr, with the host name for 0.0.0.0].
     #[arg(long, env = "QUIRE_HTTP_ADV_ADDR", value_name = "HOST:PORT")]

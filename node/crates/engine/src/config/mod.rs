@@ -404,8 +404,6 @@ mod tests {
                 why.is_none_or(|why| why.contains("--archive-interval") && why.contains("range 1 to 3600"))
             );
         }
-        let args: NodeArgs = toml::from_str("archive_interval = 30").unwrap();
-        assert_eq!(args.archive_interval, Some(30));
     }
 
     #[test]
@@ -421,8 +419,6 @@ mod tests {
         assert!(parse("localhost:4001").is_ok() && parse("[::1]:4001").is_ok());
         let why = parse("4001").unwrap_err().to_string();
         assert!(why.contains("give HOST:PORT, such as 127.0.0.1:4001"), "{why}");
-        let args: NodeArgs = toml::from_str("http_addr = 'localhost:4001'").unwrap();
-        assert_eq!(args.http_addr, Some(SocketAddr::from(([127, 0, 0, 1], 4001))));
     }
 
     /// Regression: a node retried an address without a port forever, and never joined.
