@@ -6,12 +6,21 @@ use crate::args::definition::{
 };
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::{Arg, ArgAction, Command};
+use quire_node_archive::url::store_url;
 use quire_node_run::preflight::Mistakes;
+use quire_node_util::files::may_exist;
 use quire_node_util::name;
 use std::error::Error as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use toml::de::{DeTable, DeValue};
 
+/// Far more than a real app has. A larger file is another file, or the output of a faulty generator.
+const MAX_BYTES: usize = 1 << 20;
+const MAX_ENTRIES: usize = 10_000;
+/// Each is a process, or one or two units.
+const MAX_SIDECARS: usize = 500;
+/// Nobody reads more mistakes at once.
+const MAX_MISTAKES: usize = 100;
 const EMPTY: &str = "it is empty; give a value, or remove the key";
 
 /// A valid file.
@@ -41,6 +50,9 @@ pub(super) fn parse_config(text: &str) -> anyhow::Result<AppDefinition> {
     let fields = Vec::from_iter(AppField::all().filter(is_key));
     let (mut reader, mut definition) = (Reader::new(text), AppDefinition::default());
     for item in reader.items(&reader.parse()?) {
+        if reader.has_enough() {
+            break;
+        }
         let value = find(item.key, &fields, &[]).and_then(|field| key_value(&item, field));
         if let Some(KeyValue::Set(setting)) = reader.check(&item, value) {
             definition.add(setting);
@@ -51,22 +63,29 @@ pub(super) fn parse_config(text: &str) -> anyhow::Result<AppDefinition> {
 }
 
 impl AppDocument {
-    /// Reports all wrong keys at once.
-    pub(super) fn parse(text: &str) -> anyhow::Result<AppDocument> {
+    /// Reports all wrong keys at once. `directory` is that of the file.
+    pub(super) fn parse(text: &str, directory: &Path) -> anyhow::Result<AppDocument> {
         let mut reader = Reader::new(text);
         let (table, fields) = (reader.parse()?, Vec::from_iter(AppField::all()));
         let (mut document, mut groups) = (AppDocument::default(), Vec::new());
         for item in reader.items(&table) {
             match item.key {
+                _ if reader.has_enough() => break,
                 "command" => document.command = reader.check(&item, command(item.value)).unwrap_or_default(),
                 "workers" | "jobs" => groups.push(item),
                 _ => match reader.check(&item, app_value(&item, &fields, &["command", "workers", "jobs"])) {
-                    Some(KeyValue::Set(setting)) => document.definition.add(setting),
+                    Some(KeyValue::Set(setting)) => {
+                        reader.check(&item, check_no_variables(&setting, directory));
+                        document.definition.add(setting);
+                    }
                     Some(KeyValue::Off(field)) => document.turned_off.push(field),
                     Some(KeyValue::Nothing) | None => {}
                 },
             }
         }
+        let sidecars: usize =
+            groups.iter().filter_map(|group| group.value.as_table()).map(DeTable::len).sum();
+        ensure!(sidecars <= MAX_SIDECARS, "it has {sidecars} workers and jobs; the limit is {MAX_SIDECARS}");
         for group in &groups {
             for item in reader.table(group, group.key).unwrap_or_default() {
                 reader.check(&item, document.check_sidecar(item.key));
@@ -109,23 +128,35 @@ struct Item<'a> {
 
 struct Reader<'a> {
     text: &'a str,
+    /// The offsets of the lines' ends.
+    newlines: Vec<usize>,
     mistakes: Mistakes,
 }
 
 impl<'a> Reader<'a> {
     fn new(text: &'a str) -> Reader<'a> {
-        Reader { text, mistakes: Mistakes::default() }
+        Reader {
+            text,
+            newlines: text.match_indices('\n').map(|(at, _)| at).collect(),
+            mistakes: Mistakes::default(),
+        }
     }
 
     fn parse(&self) -> anyhow::Result<DeTable<'a>> {
+        ensure!(self.text.len() <= MAX_BYTES, "it is larger than {} MiB; check the path", MAX_BYTES >> 20);
         let table = DeTable::parse(self.text).map_err(|error| {
             anyhow!("line {}: {}", self.line(error.span().unwrap_or_default().start), error.message())
         })?;
+        let entries: usize = table.get_ref().values().map(|value| count_entries(value.get_ref())).sum();
+        ensure!(
+            entries <= MAX_ENTRIES,
+            "it has {entries} keys and items of lists; the limit is {MAX_ENTRIES}"
+        );
         Ok(table.into_inner())
     }
 
     fn line(&self, offset: usize) -> usize {
-        1 + self.text.bytes().take(offset).filter(|byte| *byte == b'\n').count()
+        1 + self.newlines.partition_point(|newline| *newline < offset)
     }
 
     /// In the order of the file.
@@ -140,6 +171,11 @@ impl<'a> Reader<'a> {
         }
         items.sort_by_key(|item| item.line);
         items
+    }
+
+    /// Whether to report what has been found, and read no further.
+    fn has_enough(&self) -> bool {
+        self.mistakes.0.len() >= MAX_MISTAKES
     }
 
     fn check<T>(&mut self, item: &Item<'_>, result: anyhow::Result<T>) -> Option<T> {
@@ -166,6 +202,7 @@ impl<'a> Reader<'a> {
         let mut spec = SidecarSpec { name: table.key.into(), ..SidecarSpec::default() };
         for item in &items {
             match item.key {
+                _ if self.has_enough() => break,
                 "command" => spec.command = self.check(item, command(item.value)).unwrap_or_default(),
                 "schedule" if is_job => spec.schedule = self.check(item, schedule(item.value)),
                 _ => spec.flags.extend(self.check(item, sidecar_flag(item, required)).unwrap_or_default()),
@@ -173,6 +210,14 @@ impl<'a> Reader<'a> {
         }
         spec.flags.sort();
         Some(spec)
+    }
+}
+
+fn count_entries(value: &DeValue<'_>) -> usize {
+    1 + match value {
+        DeValue::Array(list) => list.iter().map(|item| count_entries(item.get_ref())).sum(),
+        DeValue::Table(table) => table.values().map(|value| count_entries(value.get_ref())).sum(),
+        _ => 0,
     }
 }
 
@@ -216,6 +261,31 @@ fn check_app_text(field: &AppField, text: &str) -> anyhow::Result<()> {
     ensure!(!text.is_empty(), EMPTY);
     let is_path = matches!(field.traits.kind, ValueKind::Path | ValueKind::InputFile | ValueKind::AppPath);
     ensure!(!is_path || !Path::new(text).starts_with("~"), "only a shell expands ~; give the full path");
+    Ok(())
+}
+
+/// Refuses a path with `$NAME` in it. One that exists under that name may hold the data of an earlier version.
+fn check_no_variables(setting: &FieldSetting, directory: &Path) -> anyhow::Result<()> {
+    let is_variable = |path: &&Path| {
+        let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+        matches!(name, [b'$', next, ..] if next.is_ascii_alphabetic() || b"_{".contains(next))
+    };
+    for value in &setting.values {
+        let path = match setting.field.traits.kind {
+            ValueKind::Path | ValueKind::InputFile | ValueKind::AppPath | ValueKind::Library => {
+                Some(value.into())
+            }
+            ValueKind::Archive => {
+                value.to_str().map(store_url).filter(|it| !it.contains("://")).map(PathBuf::from)
+            }
+            ValueKind::Text | ValueKind::Secret | ValueKind::Address => None,
+        };
+        let variable = path.as_deref().and_then(|path| path.ancestors().find(is_variable));
+        ensure!(
+            variable.is_none_or(|it| may_exist(&directory.join(it))),
+            "only a shell expands $; give the full path"
+        );
+    }
     Ok(())
 }
 

@@ -88,7 +88,7 @@ impl<'a> CommandLine<'a> {
         let here = quire_node_run::working_directory().unwrap_or_default();
         let text = quire_node_util::text::read(&self.path)?;
         let directory = directory_of(&here.join(&self.path))?;
-        let document = AppDocument::parse(&text)?;
+        let document = AppDocument::parse(&text, &directory)?;
         let command = self.choose_command(&document)?;
 
         let mut definition = self.flags(&here);

@@ -68,6 +68,8 @@ fn mistakes_are_refused_with_their_lines() {
         ("dir = ['a', 'b']", "line 3: dir: give one value"),
         ("db = [['a']]", "line 3: db: give a text"),
         ("db = '~/a'", "line 3: db: only a shell"),
+        ("db = '$HOME/a'", "line 3: db: only a shell expands $"),
+        ("archive = 'age+/mnt/${USER}'", "line 3: archive: only a shell expands $"),
         ("db = ''", "line 3: db: it is empty"),
         ("db = \"\\u0000\"", "line 3: db: a value can't have a NUL"),
         ("listen = 8080", "line 3: listen: give HOST:PORT"),
@@ -162,5 +164,20 @@ fn a_nodes_file_has_only_its_keys_and_may_depend_on_flags() {
                 .unwrap_err()
                 .starts_with(&format!("line 1: {key}: there is no such key"))
         );
+    }
+}
+
+/// Regression: these took minutes, or all processes of the machine.
+#[test]
+fn an_oversized_file_is_refused() {
+    let lines = |count, line: fn(u32) -> String| String::from_iter((0..count).map(line));
+    for (text, expected) in [
+        (format!("db = [{}]", "'a',".repeat(300_000)), "larger than 1 MiB"),
+        (lines(20_000, |n| format!("k{n} = 1\n")), "the limit is 10000"),
+        (lines(9_000, |n| format!("k{n} = 1\n")), "100 things to fix first"),
+        (lines(501, |n| format!("workers.w{n}.command = 'a'\n")), "501 workers and jobs; the limit is 500"),
+    ] {
+        let error = with_file(&format!("app = 'shop'\ncommand = 'a'\n{text}"), "").unwrap_err();
+        assert!(error.contains(expected), "{error:.200}");
     }
 }
