@@ -7,8 +7,8 @@ use super::plan::{SETTINGS_FILE, ServicePlan};
 use super::systemd::{main_process, systemctl};
 use super::unit::variables_file;
 use super::{
-    NODE_UNIT, NODE_USER, UNIT_DIR, app_units, check_not_foreign, mounts, new_settings, sidecars, syntax,
-    unit_name, variables,
+    ARCHIVE_DROP_IN, NODE_UNIT, NODE_USER, START_DROP_IN, UNIT_DIR, app_units, check_not_foreign, is_foreign,
+    mounts, new_settings, readers, sidecars, syntax, unit_name, variables,
 };
 use crate::args::{AppField, ServiceCheckArgs, ValueKind};
 use crate::cli::configure::SERVICE_DIR;
@@ -17,7 +17,7 @@ use crate::cli::print_line;
 use anyhow::{Context as _, ensure};
 use nix::unistd::{Group, User, getgrouplist, setgid, setgroups, setuid};
 use quire_node_archive::key::{ArchiveKeys, KEY_VARIABLE};
-use quire_node_archive::url::is_encrypted;
+use quire_node_archive::url::{directory_of, is_encrypted};
 use quire_node_engine::config::args::parse_listen_addr;
 use quire_node_run::RunConfig;
 use quire_node_run::preflight::{self, Mistakes, PortCheck};
@@ -26,6 +26,8 @@ use std::ffi::CString;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
+
+const HIDDEN_FROM_NODE: &str = "the node's service can't see";
 
 /// Finds what would keep the node or the app from starting.
 pub(super) fn find_mistakes(plan: &ServicePlan, mistakes: &mut Mistakes) -> anyhow::Result<()> {
@@ -102,14 +104,42 @@ fn check_separate_workers(plan: &ServicePlan, mistakes: &mut Mistakes) -> anyhow
 
 fn check_own_program(quire: &str) -> anyhow::Result<()> {
     let fix = format!("install it with `install {} /usr/local/bin/`, and run that", quoted(quire));
-    let hidden = ["/root", "/home", "/tmp", "/var/tmp", "/run/user"];
-    ensure!(
-        !hidden.iter().any(|dir| Path::new(quire).starts_with(dir)),
-        "the node's service can't see {quire}: {fix}"
-    );
+    ensure!(!is_hidden_from_node(Path::new(quire)), "{HIDDEN_FROM_NODE} {quire}: {fix}");
     // Root runs it after each start of the node.
     let is_roots = |path: &Path| path.metadata().is_ok_and(|it| it.uid() == 0 && it.mode() & 0o002 == 0);
     ensure!(Path::new(quire).ancestors().all(is_roots), "another user could replace {quire}: {fix}");
+    Ok(())
+}
+
+/// The node's unit has `ProtectHome=` and `PrivateTmp=`.
+fn is_hidden_from_node(path: &Path) -> bool {
+    let real = path.ancestors().find_map(|it| it.canonicalize().ok()).unwrap_or_default();
+    ["/root", "/home", "/tmp", "/var/tmp", "/run/user"]
+        .iter()
+        .any(|dir| path.starts_with(dir) || real.starts_with(dir))
+}
+
+/// Whether the administrator has replaced or changed the node's unit, which may then see other paths.
+fn is_node_unit_changed() -> anyhow::Result<bool> {
+    let drop_ins = systemctl(&["show", "--value", "--property=DropInPaths", NODE_UNIT])?;
+    let is_own = |path: &str| [ARCHIVE_DROP_IN, START_DROP_IN].iter().any(|own| path.ends_with(own));
+    Ok(is_foreign(NODE_UNIT)? || !drop_ins.split_whitespace().all(is_own))
+}
+
+/// A member runs without its archive, and a mount may come later. So the caller only warns.
+fn check_archive_directory(directory: &Path, is_written: bool) -> anyhow::Result<()> {
+    let (shown, is_in_data_dir) = (directory.to_string_lossy(), directory.starts_with(SERVICE_DIR));
+    let shown = quoted(&shown);
+    ensure!(!is_hidden_from_node(directory), "{HIDDEN_FROM_NODE} {shown}; move it to a place such as /srv");
+    if !exists(directory)? {
+        ensure!(is_in_data_dir, "{shown} is missing. Mount it, or run: install -d -o {NODE_USER} {shown}");
+    } else if is_written {
+        let can_write = readers::can_create_in(User::from_name(NODE_USER)?.as_ref(), directory);
+        ensure!(
+            can_write.with_context(|| shown.to_string())?,
+            "{NODE_USER} may not write {shown}. Run: chown -R {NODE_USER} {shown}"
+        );
+    }
     Ok(())
 }
 
@@ -138,6 +168,20 @@ fn check_node(plan: &ServicePlan, mistakes: &mut Mistakes) -> anyhow::Result<()>
     for path in values(ValueKind::Library).flat_map(|list| list.split(',')).filter(|it| it.starts_with('/')) {
         if !exists(Path::new(path))? && !exists(Path::new(&format!("{path}.so")))? {
             mistakes.add(format!("--load-extension {path}: this file is missing. Install it"));
+        }
+    }
+    let libraries = values(ValueKind::Library).flat_map(|list| list.split(','));
+    for path in values(ValueKind::InputFile).chain(libraries).filter(|it| it.starts_with('/')) {
+        if is_hidden_from_node(Path::new(path)) && !is_node_unit_changed()? {
+            mistakes.add(format!(
+                "{HIDDEN_FROM_NODE} {path}; move it to a place such as /usr/local/lib or /etc/quire"
+            ));
+        }
+    }
+    for url in values(ValueKind::Archive) {
+        let is_written = setting("QUIRE_ARCHIVE") == Some(url);
+        if let Some(Err(why)) = directory_of(url).map(|it| check_archive_directory(&it, is_written)) {
+            eprintln!("quire: warning: the archive may fail: {why:#}");
         }
     }
     if values(ValueKind::Archive).any(is_encrypted) {

@@ -1,4 +1,4 @@
-//! Finds out who can read a file in effect. Its mode doesn't tell, as a directory above it or an ACL may say otherwise. So
+//! Finds out who can use a file in effect. Its mode doesn't tell, as a directory above it or an ACL may say otherwise. So
 //! root takes on each identity in question, and tries.
 
 use anyhow::{Context as _, ensure};
@@ -11,6 +11,7 @@ use std::path::Path;
 
 /// An id that neither Debian nor systemd gives to any user or group.
 const UNUSED_ID: u32 = 65533;
+const NOT_ROOT: &str = "only root can check the rights of other users";
 
 /// The owner, group and mode of a file. They go by name, as ids differ between machines.
 #[derive(Debug, PartialEq)]
@@ -86,14 +87,28 @@ fn groups_of(user: &User) -> anyhow::Result<Vec<Gid>> {
 }
 
 fn can_read(user: Uid, groups: &[Gid], path: &Path) -> anyhow::Result<bool> {
+    is_permitted(user, groups, || File::open(path))
+}
+
+/// Whether a user can create files in a directory. `None` stands for a user who doesn't exist yet.
+pub(super) fn can_create_in(user: Option<&User>, directory: &Path) -> anyhow::Result<bool> {
+    let groups = user.map(groups_of).transpose()?.unwrap_or_default();
+    is_permitted(user.map_or(UNUSED_ID.into(), |user| user.uid), &groups, || tempfile::tempfile_in(directory))
+}
+
+fn is_permitted(
+    user: Uid,
+    groups: &[Gid],
+    open: impl FnOnce() -> std::io::Result<File>,
+) -> anyhow::Result<bool> {
     let own_groups = getgroups()?;
-    setgroups(groups).context("only root can check who may read it")?;
+    setgroups(groups).context(NOT_ROOT)?;
     let (own_group, own_user) = (setfsgid(UNUSED_ID.into()), setfsuid(user));
-    let opened = File::open(path);
+    let opened = open();
     // These calls report no errors, only the earlier ids.
     let used = (setfsuid(own_user), setfsgid(own_group));
     setgroups(&own_groups)?;
-    ensure!(used == (user, UNUSED_ID.into()), "only root can check who may read it");
+    ensure!(used == (user, UNUSED_ID.into()), NOT_ROOT);
     match opened {
         Ok(_) => Ok(true),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(false),

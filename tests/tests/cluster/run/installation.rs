@@ -31,3 +31,19 @@ fn a_timer_is_left_alone_or_created_anew() {
         check(script, "daemon-reload\ndisable daemon-reload daemon-reload restart\n");
     }
 }
+
+/// Regression: the checks passed, and the node then failed in its sandbox.
+#[test]
+fn the_nodes_paths_are_checked_as_its_service_sees_them() {
+    let script = r#"
+        mount -t tmpfs none /home; touch /home/vec.so; ln -s /home/vec.so /run/link.so
+        try() { install_service --app shop --run-as shop --chdir /run/shop "$@" -- true 2>output || echo refused; }
+        try --load-extension /run/link.so; grep -o "can't see /run/link.so" output
+        try --archive /home/archive; grep -o "can't see /home/archive" output
+        try --archive age+/run/archive 2>/dev/null >&2; grep -o "/run/archive is missing" output
+        mkdir /run/archive; try --archive /run/archive; remedy=$(grep -o 'chown .*' output); echo "$remedy"
+        $remedy; try --archive /run/archive; grep "archive may fail" output || echo fine"#;
+    let expected = "refused\ncan't see /run/link.so\ncan't see /home/archive\n/run/archive is missing\n\
+                    chown -R quire /run/archive\nfine\n";
+    check(script, expected);
+}
