@@ -6,6 +6,7 @@
 use super::UNIT_DIR;
 use super::syntax::{exec_word, path_word};
 use super::systemd::execute;
+use crate::cli::configure::SERVICE_DIR;
 use anyhow::{Context as _, ensure};
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
@@ -16,10 +17,22 @@ const MAX_UNIT_NAME_BYTES: usize = 255;
 
 /// The mount units that these paths may depend on, with their mount points.
 fn units(paths: &[PathBuf]) -> BTreeMap<String, PathBuf> {
-    let real =
-        Vec::from_iter(paths.iter().filter_map(|it| it.ancestors().find_map(|it| it.canonicalize().ok())));
+    let real = Vec::from_iter(paths.iter().filter_map(|path| real_path(path)));
     let all = paths.iter().chain(&real).flat_map(|path| path.ancestors());
     all.filter_map(|path| Some((unit_name(path)?, path.to_owned()))).collect()
+}
+
+/// Resolves a path's links, so that the result stays the same when the app creates that path or Quire imports it. The node's own
+/// unit waits for its directory.
+fn real_path(path: &Path) -> Option<PathBuf> {
+    let databases = Path::new(SERVICE_DIR).join("db").canonicalize().ok();
+    path.ancestors().find_map(|known| {
+        let real = known
+            .canonicalize()
+            .ok()
+            .filter(|real| databases.is_none() || real.parent() != databases.as_deref())?;
+        Some(real.iter().chain(path.strip_prefix(known).ok()?).collect())
+    })
 }
 
 /// Escapes a mount point as `systemd.unit(5)` describes. The root needs no unit.

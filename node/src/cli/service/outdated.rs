@@ -14,7 +14,11 @@ use quire_node_util::files::is_absent;
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::thread::sleep;
+use std::time::{Duration, Instant, SystemTime};
+
+/// The node probes its archive before it says that an app works.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The names of the services and timers to restart. Call this before the app's units are written.
 pub(super) fn units(plan: &ServicePlan, has_node_changed: bool) -> anyhow::Result<BTreeSet<String>> {
@@ -54,11 +58,18 @@ fn is_service_current(
     inputs.extend(program.filter(|program| program.contains('/')).map(|program| directory.join(program)));
     // A deploy switches a link. The directory itself changes whenever the app creates a file.
     inputs.extend(directory.ancestors().filter(|path| path.is_symlink()).map(Path::to_owned));
-    if !is_current(&unit_name(name), text, inputs)? {
-        return Ok(false);
+    Ok(is_current(&unit_name(name), text, inputs)? && works(name))
+}
+
+fn works(app: &str) -> bool {
+    let deadline = Instant::now() + VERDICT_TIMEOUT;
+    loop {
+        match quire_node_run::app_startup(Path::new(SERVICE_DIR), app).and_then(|node| node.startup) {
+            Some(AppStartup::Running | AppStartup::Standby) => return true,
+            Some(AppStartup::Waiting(_)) if Instant::now() < deadline => sleep(systemd::POLL_INTERVAL),
+            _ => return false,
+        }
     }
-    let startup = quire_node_run::app_startup(Path::new(SERVICE_DIR), name).and_then(|node| node.startup);
-    Ok(matches!(startup, Some(AppStartup::Running | AppStartup::Standby)))
 }
 
 /// Whether a unit has this text, and has been active since its own files and these others last changed.

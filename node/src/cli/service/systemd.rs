@@ -16,7 +16,7 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// An app without a health check often fails right after its start, so it must last this long.
 const MIN_UPTIME: Duration = Duration::from_secs(3);
 /// Minimum interval between two lines about what is being waited for.

@@ -47,3 +47,15 @@ fn the_nodes_paths_are_checked_as_its_service_sees_them() {
                     chown -R quire /run/archive\nfine\n";
     check(script, expected);
 }
+
+/// Regression: the import changed the unit's mounts, so the next installation restarted the app.
+#[test]
+fn a_unit_stays_the_same_when_its_database_appears() {
+    let script = r#"
+        ln -s shop /run/current
+        unit() { quire service install --print --app shop --run-as shop --chdir /run/current --db app.db -- true; }
+        unit >first; touch /run/shop/app.db; unit | diff first -
+        mkdir -p /var/lib/quire/db; mv /run/shop/app.db /var/lib/quire/db; ln -s /var/lib/quire/db/app.db /run/shop
+        unit | diff first -"#;
+    check(script, "");
+}
