@@ -37,8 +37,3 @@ impl LeaderView {
         })
     }
 }
-
-/// Whether `predicate` is true for a majority of each group.
-pub(crate) fn is_majority(groups: &[BTreeSet<NodeId>], predicate: impl Fn(&NodeId) -> bool) -> bool {
-    groups.iter().all(|group| 2 * group.iter().filter(|id| predicate(id)).count() > group.len())
-}

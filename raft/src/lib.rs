@@ -142,6 +142,7 @@ mod net;
 mod participation;
 mod position;
 mod propose;
+pub mod quorum;
 mod raft;
 mod read;
 pub mod recover;

@@ -15,10 +15,11 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use openraft::async_runtime::WatchReceiver;
 
-use crate::lead::{LeaderView, is_majority};
+use crate::lead::LeaderView;
 use crate::log::LogStore;
 use crate::machine::{Core, Machine};
 use crate::net::link::Links;
+use crate::quorum::is_majority;
 use crate::types::{LogId, position};
 use crate::{LogPosition, NodeId};
 

@@ -24,9 +24,10 @@ use futures_util::stream::FuturesUnordered;
 use openraft::ReadPolicy;
 use openraft::errors::LinearizableReadError;
 
-use crate::lead::{LeaderView, is_majority};
+use crate::lead::LeaderView;
 use crate::net::client::{self, Follows};
 use crate::net::link::Lane;
+use crate::quorum::is_majority;
 use crate::raft::{RaftResult, stopped, timed};
 use crate::timing::NEAR_RTT;
 use crate::types::LogId;

@@ -8,6 +8,7 @@ use nix::unistd::Pid;
 use quire_node_run::system::extension::{self, NAME};
 use quire_node_run::system::libc;
 use quire_raft::ClusterKey;
+use quire_raft::quorum::majority_of;
 use serde_json::Value;
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
@@ -303,7 +304,7 @@ impl LocalCluster {
             leader_id = leader.id;
             let agree = cluster.nodes.iter().filter(|node| node.leader() == Some(leader_id)).count();
             let running = cluster.nodes.iter().filter(|node| node.is_running()).count();
-            2 * agree > running
+            agree >= majority_of(running)
         })?;
         Ok(leader_id)
     }

@@ -22,6 +22,7 @@
 //! entries, so no voter is ever empty. Nothing that was learned before a wait is relied on after it: the founders are
 //! polled again after each attempt to restore the archive, and the log is read again before each step.
 
+use quire_raft::quorum::majority_of;
 use quire_raft::{Incarnation, NodeId, Participation};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -360,7 +361,8 @@ impl Lifecycle {
     /// Whether this node is the stranger: it has just started, and its cluster can't have a quorum without the voters
     /// that belong to another incarnation.
     fn is_outvoted_by(&self, foreign: usize) -> bool {
-        !self.observed.has_caught_up && self.observed.has_log && foreign > 0 && 2 * foreign >= self.voters()
+        let has_quorum_without = self.voters().saturating_sub(foreign) >= majority_of(self.voters());
+        !self.observed.has_caught_up && self.observed.has_log && foreign > 0 && !has_quorum_without
     }
 
     fn follow_log(&mut self) {
@@ -370,7 +372,7 @@ impl Lifecycle {
         self.record.had_peers |= observed.other_members > 0;
         let has_entered = match self.phase {
             Phase::Founding => {
-                let has_majority = 2 * self.voters() > self.plan.founders.unwrap_or(1);
+                let has_majority = self.voters() >= majority_of(self.plan.founders.unwrap_or(1));
                 (has_majority || observed.was_recovered)
                     && observed.is_committed
                     && observed.incarnation.is_some()

@@ -14,6 +14,7 @@
 //! responds too, but can't save a vote, so the leader asks them before it resigns.
 
 use quire_raft::NodeId;
+use quire_raft::quorum::is_majority;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -49,7 +50,7 @@ pub struct VoterProgress {
 
 impl ReplicationView {
     fn is_majority(&self, counts: impl Fn(NodeId) -> bool) -> bool {
-        self.groups.iter().all(|group| 2 * group.iter().filter(|id| counts(**id)).count() > group.len())
+        is_majority(&self.groups, |id| counts(*id))
     }
 
     /// Whether the responsive voters are a majority without the leader.

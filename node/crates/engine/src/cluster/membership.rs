@@ -8,6 +8,7 @@ use super::message::{PeerRequest, PeerResponse, nonce};
 use super::{discovery, fitness, handover, pair, settings, voters};
 use crate::node::Node;
 use quire_node_core::command::Command;
+use quire_raft::quorum::is_majority;
 use quire_raft::{LogPosition, NodeId, Peer, RaftError, RaftStatus, ServerState};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -284,8 +285,11 @@ async fn check_quorum_without(node: &Node, id: NodeId) -> Result<(), RaftError> 
             .copied()
             .collect()
     };
-    let remaining = |status: &RaftStatus| status.voters.iter().filter(|voter| **voter != id).count();
-    let has_quorum = |status: &RaftStatus| 2 * lagging(status).len() < remaining(status);
+    let has_quorum = |status: &RaftStatus| {
+        let remaining = status.voters.iter().copied().filter(|voter| *voter != id).collect();
+        let lagging = lagging(status);
+        is_majority(&[remaining], |voter| !lagging.contains(voter))
+    };
     let _ = timeout(QUORUM_CHECK_TIMEOUT, node.raft().watch().wait_for(has_quorum)).await;
     let status = node.raft_status();
     match lagging(&status).first() {

@@ -78,7 +78,7 @@ fn view(node: &Node, status: &RaftStatus) -> ReplicationView {
     };
     ReplicationView {
         leader: node.id(),
-        groups: node.raft().joint_voters().map_or_else(|| vec![status.voters.clone()], Vec::from),
+        groups: node.voter_groups(status),
         committed: status.committed_index.unwrap_or_default(),
         has_waiting_entries: status.last_log_index > status.committed_index,
         responsive: responsive_voters(node, status).into_iter().map(progress).collect(),

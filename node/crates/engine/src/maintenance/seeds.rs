@@ -17,6 +17,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use quire_node_core::command::{Command, DbId};
 use quire_raft::NodeId;
+use quire_raft::quorum::{is_majority, majority_of};
 use quire_vfs::format::checksum::DbChecksum;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -100,7 +101,7 @@ async fn try_verify_head(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) 
     let leader = status.leader.filter(|leader| *leader != node.id());
     let mut awaited_leader = leader;
     while (awaited_leader.is_some()
-        || winner(&votes).is_none_or(|(_, count)| 2 * count <= status.peers.len()))
+        || winner(&votes).is_none_or(|(_, count)| count < majority_of(status.peers.len())))
         && let Some((peer, response)) = responses.next().await
     {
         awaited_leader.take_if(|leader| *leader == peer);
@@ -115,7 +116,7 @@ async fn try_verify_head(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) 
     }
     drop(responses);
     let voters: Vec<_> = votes.iter().filter(|(member, _)| status.voters.contains(member)).collect();
-    let has_majority = 2 * voters.len() > status.voters.len();
+    let has_majority = is_majority(&node.voter_groups(&status), |id| votes.contains_key(id));
     let (state, _) = winner(&votes).filter(|_| has_majority || all_responded && accepts_abstentions)?;
     // The votes are comparable if the log has no entry for this database between the positions at which they were cast.
     timeout(VOTE_TIMEOUT, node.wait_dispatched(until)).await.ok()?;

@@ -56,6 +56,7 @@ use quire_node_util::text::hex;
 use quire_raft::{ClusterKey, Latencies, NodeId, Peer, RaftStatus};
 use quire_vfs::shim::vfs::SOCKET;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -399,6 +400,11 @@ impl Node {
     /// Raft's current status on this node.
     pub fn raft_status(&self) -> RaftStatus {
         self.raft.status()
+    }
+
+    /// The voters, as [`quire_raft::quorum`] takes them: two groups in a joint configuration.
+    pub(crate) fn voter_groups(&self, status: &RaftStatus) -> Vec<BTreeSet<NodeId>> {
+        self.raft.joint_voters().map_or_else(|| vec![status.voters.clone()], Vec::from)
     }
 
     /// Why writes are refused, if the disk of the log or of the databases is full.

@@ -6,6 +6,7 @@ use crate::node::Node;
 use crate::node::archived::ShutdownPhase;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quire_raft::NodeId;
+use quire_raft::quorum::is_majority;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -48,14 +49,17 @@ pub async fn last_node(node: &Arc<Node>, deadline: Instant) -> Option<LastNode<'
 /// Whether another leader keeps running, or enough nodes to elect one.
 async fn has_successor(node: &Arc<Node>) -> bool {
     let status = node.raft_status();
-    let needed = status.voters.len() / 2 + 1;
+    let groups = node.voter_groups(&status);
     let others = status.voters.iter().copied().filter(|id| *id != node.id());
     let mut responses: FuturesUnordered<_> =
         others.map(async |id| (id, keeps_running(node, id).await)).collect();
-    let mut running = 0;
+    let mut running = Vec::new();
     while let Some((id, keeps_running)) = responses.next().await {
-        running += usize::from(keeps_running);
-        if running >= needed || keeps_running && status.leader == Some(id) {
+        if !keeps_running {
+            continue;
+        }
+        running.push(id);
+        if status.leader == Some(id) || is_majority(&groups, |voter| running.contains(voter)) {
             return true;
         }
     }

@@ -3,6 +3,7 @@
 use crate::config::RunConfig;
 use crate::databases::paths;
 use quire_node_apps::{NodeSummary, printable};
+use quire_raft::quorum::majority_of;
 use std::path::Path;
 
 const TWO_VOTERS_WARNING: &str = "warning: two nodes tolerate no failure: if either dies, writes stop, and so does an app under \
@@ -77,7 +78,7 @@ fn durability(summary: &NodeSummary) -> String {
         1 => "1 node".into(),
         2 if summary.has_witness => "2 nodes and a witness".into(),
         2 => "2 nodes (both needed)".into(),
-        voters => format!("{voters} nodes ({} needed)", voters / 2 + 1),
+        voters => format!("{voters} nodes ({} needed)", majority_of(voters)),
     };
     let replicas = match summary.replicas {
         0 => String::new(),

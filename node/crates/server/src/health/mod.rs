@@ -25,6 +25,7 @@ use quire_node_engine::node::archived::{ROTATE_KEY, describe_kept_key};
 use quire_node_engine::node::names::Profile;
 use quire_node_util::text::abridge;
 use quire_raft::NodeId;
+use quire_raft::quorum::spare_votes;
 use responses::{Member, MemberList, VoterChange, label_of};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -265,17 +266,15 @@ fn labels<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
 
 /// By how many the voters that `counts` accepts exceed a majority; `None` if they aren't one.
 fn spare_voters(view: &RaftView, members: &[Member], counts: impl Fn(&Member) -> bool) -> Option<usize> {
-    let spare = |voters: &BTreeSet<NodeId>| {
-        let is_counted =
-            |it: &&Member| counts(it) && it.id.parse::<NodeId>().is_ok_and(|id| voters.contains(&id));
-        members.iter().filter(is_counted).count().checked_sub(voters.len() / 2 + 1)
+    let ids = |wanted: &dyn Fn(&Member) -> bool| -> BTreeSet<NodeId> {
+        members.iter().filter(|member| wanted(member)).filter_map(|member| member.id.parse().ok()).collect()
     };
-    match &view.change {
-        Some(change) => spare(&change.from).min(spare(&change.to)),
-        None => spare(
-            &members.iter().filter(|it| it.voter).filter_map(|it| it.id.parse::<NodeId>().ok()).collect(),
-        ),
-    }
+    let groups = match &view.change {
+        Some(change) => vec![change.from.clone(), change.to.clone()],
+        None => vec![ids(&|member| member.voter)],
+    };
+    let counted = ids(&counts);
+    spare_votes(&groups, |id| counted.contains(id))
 }
 
 /// How many voters may fail before none is left that could lead all databases.

@@ -12,6 +12,7 @@ use quire_node_apps::claim::{ClaimResponse, EXPIRY, Renewal};
 use quire_node_apps::data::PathNames;
 use quire_node_core::command::Command;
 use quire_node_core::lease::{SessionId, Who};
+use quire_raft::quorum::majority_of;
 use quire_raft::{NodeId, ServerState};
 use quire_vfs::gate::proto::ClaimState;
 use std::collections::BTreeSet;
@@ -178,7 +179,7 @@ async fn collect_silences(node: &Arc<Node>, term: u64, voters: BTreeSet<NodeId>)
     // The silences have lasted while a dead voter was awaited.
     let silences = responses.into_iter().flatten().map(|(silence, at)| silence.saturating_add(at.elapsed()));
     let silences: Vec<_> = silences.collect();
-    let is_valid = 2 * silences.len() > voters.len() && node.raft_status().term == term;
+    let is_valid = silences.len() >= majority_of(voters.len()) && node.raft_status().term == term;
     if let Some(shortest) = silences.iter().min().filter(|_| is_valid) {
         node.claims.table(term).record_silence(term, *shortest, crate::runtime::clock::now());
     }

@@ -11,6 +11,7 @@ use quire_node_apps::{Placement, RunReport, Whereabouts};
 use quire_node_core::faults::FaultCause;
 use quire_node_util::lock::lock;
 use quire_raft::NodeId;
+use quire_raft::quorum::is_majority;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -64,18 +65,18 @@ pub(super) async fn can_escape_stall(node: &Arc<Node>, run: &RunReport) -> bool 
 /// Whether there is a standby with a writable disk, and a quorum that can commit.
 async fn can_start_elsewhere(node: &Arc<Node>, run: &RunReport) -> bool {
     let status = node.raft_status();
-    let others = Vec::from_iter(status.peers.into_keys().filter(|id| *id != node.id()));
+    let others = Vec::from_iter(status.peers.keys().copied().filter(|id| *id != node.id()));
     let reports = join_all(others.iter().map(|id| fetch_report(node, *id))).await;
-    let (mut has_standby, mut writable_voters) = (false, 0);
+    let (mut has_standby, mut writable) = (false, Vec::new());
     for (id, report) in others.iter().zip(reports) {
         let Some(report) = report.filter(has_writable_disk) else { continue };
         has_standby |= can_take_over(&report, run);
-        writable_voters += usize::from(status.voters.contains(id));
+        writable.push(*id);
     }
-    if status.voters.contains(&node.id()) && node.counts_towards_quorum() {
-        writable_voters += 1;
+    if node.counts_towards_quorum() {
+        writable.push(node.id());
     }
-    has_standby && 2 * writable_voters > status.voters.len()
+    has_standby && is_majority(&node.voter_groups(&status), |id| writable.contains(id))
 }
 
 async fn fetch_report(node: &Arc<Node>, id: NodeId) -> Option<MemberReport> {
