@@ -48,7 +48,6 @@ mod service;
 mod settings;
 pub(crate) mod shell;
 pub(crate) mod status;
-mod stop_signals;
 mod temp_dir;
 mod time;
 mod token;

@@ -1,13 +1,13 @@
 //! `quire node`: runs a node until a signal or a fatal error ends it.
 
 use super::configure::{configure, save_address};
-use super::stop_signals::StopSignals;
 use crate::args::local_node;
-use nix::sys::signal::Signal;
+use nix::libc::{SIGINT, SIGTERM};
 use quire_node_core::lifecycle::Lifecycle;
 use quire_node_engine::config::args::NodeArgs;
 use quire_node_engine::node::Node;
 use quire_node_run::system::parent::{PARENT_PID_VARIABLE, STOP_SIGNAL, end_with_parent};
+use quire_node_run::system::signal_queue::SignalQueue;
 use quire_node_run::system::systemd;
 use quire_node_server::api::auth::Auth;
 use quire_node_server::api::server::Tls;
@@ -126,16 +126,15 @@ pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
 
 async fn serve(server: NodeServer) -> anyhow::Result<ExitCode> {
     let node = server.node().clone();
-    let mut signals = StopSignals::install()?;
+    let mut signals = SignalQueue::catch([SIGINT, SIGTERM])?;
     let gate = start::open_gate(&node)?;
     tokio::spawn(report_restore(node.clone()));
     tokio::spawn(report(node));
     let is_supervised = std::env::var_os(PARENT_PID_VARIABLE).is_some();
-    let wanted: &[Signal] =
-        if is_supervised { &[Signal::SIGINT] } else { &[Signal::SIGINT, Signal::SIGTERM] };
+    let stopped = async { while signals.next().await == SIGTERM && is_supervised {} };
     let result = tokio::select! {
         error = server.failed() => Err(error.into()),
-        received = signals.wait_for(wanted) => received.map(|()| ExitCode::SUCCESS).map_err(Into::into),
+        () = stopped => Ok(ExitCode::SUCCESS),
     };
     start::stop(server, Some(gate)).await;
     result

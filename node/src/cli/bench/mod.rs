@@ -23,9 +23,11 @@ use super::local::{LocalCluster, find_extension};
 use super::{client, host, print_line};
 use crate::args::{BenchArgs, BenchCommand};
 use anyhow::{Context as _, anyhow};
+use nix::libc::{SIGHUP, SIGINT, SIGTERM};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quire_node_run::exit_code;
+use quire_node_run::system::signal_queue::SignalQueue;
 use quire_node_supervisor::delay_syncs;
 use relay::DelayRelay;
 use rusqlite::Connection;
@@ -34,7 +36,6 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
-use tokio::signal::unix::{SignalKind, signal};
 use workload::ONE_PAGE;
 
 /// The table that apps write and read.
@@ -83,18 +84,14 @@ pub fn run(args: &BenchArgs) -> anyhow::Result<ExitCode> {
 fn exec(command: &[OsString]) -> anyhow::Result<ExitCode> {
     let (program, arguments) = command.split_first().context("no program is named")?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let (mut interrupt, mut terminate) =
-            (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-        let mut hangup = signal(SignalKind::hangup())?;
+        let mut signals = SignalQueue::catch([SIGINT, SIGTERM, SIGHUP])?;
         let child = tokio::process::Command::new(program).args(arguments).spawn();
         let mut child = child.with_context(|| format!("can't run {}", program.display()))?;
         let pid = Pid::from_raw(child.id().context("it has ended")?.cast_signed());
         loop {
             tokio::select! {
                 status = child.wait() => return Ok(exit_code(status?).into()),
-                _ = interrupt.recv() => kill(pid, Signal::SIGINT)?,
-                _ = hangup.recv() => kill(pid, Signal::SIGTERM)?,
-                _ = terminate.recv() => kill(pid, Signal::SIGTERM)?,
+                number = signals.next() => kill(pid, if number == SIGINT { Signal::SIGINT } else { Signal::SIGTERM })?,
             }
         }
     })

@@ -4,15 +4,12 @@
 //! ignores SIGHUP then, so that a reload doesn't end a standby. Signals of job control are forwarded unless this
 //! command is a job of an interactive shell.
 
+use crate::system::signal_queue::{self, SignalQueue};
 use crate::system::systemd;
 use nix::libc;
 use nix::sys::signal::Signal;
 use nix::unistd::{getpgrp, getsid};
 use std::fs::File;
-use std::future::poll_fn;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::task::Poll;
-use tokio::signal::unix::{self, SignalKind, signal};
 
 /// Signals that ask a program to stop.
 const STOP: [Signal; 4] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT];
@@ -23,43 +20,27 @@ const APP_DEFINED: [Signal; 4] = [Signal::SIGUSR1, Signal::SIGUSR2, Signal::SIGA
 const JOB_CONTROL: [Signal; 5] =
     [Signal::SIGWINCH, Signal::SIGTSTP, Signal::SIGTTIN, Signal::SIGTTOU, Signal::SIGCONT];
 
-/// Signals that a key sends, with whether the last one came from a terminal rather than from a process.
-static KEYS: [(Signal, AtomicBool); 2] =
-    [(Signal::SIGINT, AtomicBool::new(false)), (Signal::SIGQUIT, AtomicBool::new(false))];
+/// Signals that a key sends.
+const KEYS: [Signal; 2] = [Signal::SIGINT, Signal::SIGQUIT];
 
 /// The signals that are forwarded to the app, by number.
-pub(crate) struct Signals(Vec<(i32, unix::Signal)>);
+pub(crate) struct Signals(SignalQueue);
 
 impl Signals {
     pub(crate) fn new() -> std::io::Result<Signals> {
-        for (signal, is_from_terminal) in &KEYS {
-            let record = move |info: &libc::siginfo_t| {
-                is_from_terminal.store(info.si_code == libc::SI_KERNEL, Relaxed)
-            };
-            // SAFETY: the handler only stores to an atomic.
-            unsafe { signal_hook_registry::register_sigaction(*signal as i32, record) }?;
-        }
         // A shell gives each job a process group of its own.
         let is_job = File::open("/dev/tty").is_ok() && getsid(None) != Ok(getpgrp());
         let named = STOP.iter().chain(&APP_DEFINED).chain(JOB_CONTROL.iter().filter(|_| !is_job));
-        let numbers = named.map(|&kind| kind as i32).chain(libc::SIGRTMIN()..=libc::SIGRTMAX());
-        // An emulator may reserve real-time signals.
-        let streams = numbers.filter_map(|number| match signal(SignalKind::from_raw(number)) {
-            Err(_) if number >= libc::SIGRTMIN() => None,
-            stream => Some(stream.map(|stream| (number, stream))),
-        });
-        Ok(Signals(streams.collect::<std::io::Result<_>>()?))
+        let mut queue = SignalQueue::catch(named.map(|signal| *signal as i32))?;
+        for number in libc::SIGRTMIN()..=libc::SIGRTMAX() {
+            // An emulator may reserve real-time signals.
+            let _ = queue.add(number);
+        }
+        Ok(Signals(queue))
     }
 
     pub(crate) async fn next(&mut self) -> i32 {
-        poll_fn(|context| {
-            let received = self
-                .0
-                .iter_mut()
-                .find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
-            received.map_or(Poll::Pending, Poll::Ready)
-        })
-        .await
+        self.0.next().await
     }
 
     /// The next signal that asks a program to stop. For a service, SIGHUP is a reload.
@@ -87,5 +68,5 @@ pub(crate) fn forward(number: i32, pid: u32) {
 
 /// Whether the terminal has sent the signal to the app as well, as to all programs in the foreground.
 pub(crate) fn is_from_terminal(signal: Signal) -> bool {
-    KEYS.iter().any(|(key, is_from_terminal)| *key == signal && is_from_terminal.load(Relaxed))
+    KEYS.contains(&signal) && signal_queue::is_from_terminal(signal as i32)
 }

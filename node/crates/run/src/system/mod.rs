@@ -8,5 +8,6 @@ pub(crate) mod inode;
 pub mod libc;
 pub mod parent;
 pub(crate) mod procfs;
+pub mod signal_queue;
 pub(crate) mod sockets;
 pub mod systemd;
