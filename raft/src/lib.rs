@@ -159,7 +159,7 @@ mod witness;
 #[cfg(feature = "simulation")]
 pub mod simulation {
     pub use crate::log::simulated::{Disk, Draw, Log, membership, voters_of};
-    pub use crate::net::delta::{DeltaDecoder, DeltaEncoder, DeltaError};
+    pub use crate::net::delta::{CORRUPTED_FILE, DeltaDecoder, DeltaEncoder, DeltaError};
 }
 
 use bytes::Bytes;

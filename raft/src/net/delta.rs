@@ -31,6 +31,9 @@ const GENERATION_BYTES: usize = 8 << 20;
 const MIN_PAGE_BYTES: usize = 512;
 const MAX_PAGE_BYTES: usize = 64 << 10;
 const WORD_BYTES: usize = 8;
+/// For tests: a decoder flips a bit in each base that it keeps of this file.
+#[cfg(feature = "simulation")]
+pub const CORRUPTED_FILE: u64 = 0xbad0_ba5e_bad0_ba5e;
 
 /// The page images that a command ends with.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -172,6 +175,10 @@ impl DeltaDecoder {
                 run.copy_from_slice(&reader.bytes(len)?);
             }
             out.put_slice(image);
+            #[cfg(all(feature = "simulation", debug_assertions))]
+            if file == CORRUPTED_FILE {
+                image[0] ^= 1;
+            }
         }
         reader.end()?;
         if crc32fast::hash(&out[start..]) != checksum {

@@ -34,6 +34,10 @@ pub(crate) struct Machine {
     pub(crate) fetches: AtomicU64,
     /// A fetch doesn't finish while a test holds this.
     pub(crate) fetching: tokio::sync::Mutex<()>,
+    /// If set, every command is a page of this file.
+    pub(crate) file_of_pages: Mutex<Option<u64>>,
+    /// The commands that were sent as deltas.
+    pub(crate) sent_as_deltas: Mutex<Vec<Bytes>>,
     last_membership: Mutex<Option<Bytes>>,
 }
 
@@ -108,6 +112,12 @@ impl StateMachine for Machine {
     }
 
     fn abandon(&self) {}
+
+    fn page_layout(&self, command: &Bytes) -> Option<PageLayout> {
+        let file = (*self.file_of_pages.lock().unwrap())?;
+        self.sent_as_deltas.lock().unwrap().push(command.clone());
+        Some(PageLayout { file, page_size: command.len(), pages: vec![1] })
+    }
 }
 
 impl Machine {

@@ -9,6 +9,7 @@
 mod auth;
 mod cluster;
 mod common;
+mod deltas;
 mod elections;
 mod members;
 mod retention;
