@@ -1,5 +1,5 @@
-//! Fault points for crash tests: named steps at which a process kills itself. Without the feature `fault-points`, they
-//! compile to nothing.
+//! Fault points for crash tests: named steps at which a process kills itself. They compile to nothing without the
+//! feature `fault-points`, and without debug assertions: any build of the whole workspace has that feature, even with `--release`.
 //!
 //! `QUIRE_FAULT=name` kills the process the first time that it reaches the point, and `QUIRE_FAULT=name:n` the n-th
 //! time. The signal is SIGKILL, so the process cleans nothing up.
@@ -44,7 +44,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Whether the build has fault points.
-const ENABLED: bool = cfg!(feature = "fault-points");
+const ENABLED: bool = cfg!(all(feature = "fault-points", debug_assertions));
 
 /// Kills the process if the environment names this point.
 #[inline]

@@ -88,11 +88,11 @@ thread_local! {
     pub static SIMULATED_CHECKS: std::cell::Cell<RuleChecks> = const { std::cell::Cell::new(ALL_CHECKS) };
 }
 
-/// The checks in effect: all, outside the simulation.
+/// The checks in effect: all, outside the simulation. A release build of the whole workspace has that feature too.
 pub fn checks() -> RuleChecks {
-    #[cfg(feature = "simulation")]
+    #[cfg(all(feature = "simulation", debug_assertions))]
     return SIMULATED_CHECKS.get();
-    #[cfg(not(feature = "simulation"))]
+    #[cfg(not(all(feature = "simulation", debug_assertions)))]
     ALL_CHECKS
 }
 
