@@ -5,6 +5,7 @@ use super::client::Client;
 use anyhow::Context as _;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use procfs_core::{FromRead as _, LoadAverage};
 use quire_node_run::system::extension::{self, NAME};
 use quire_node_run::system::libc;
 use quire_raft::ClusterKey;
@@ -22,8 +23,7 @@ pub const MAX_SCALED_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A timeout for a wait that begins now. It grows with the load of the machine.
 pub fn scaled_timeout() -> Duration {
-    let loads = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let load = loads.split(' ').next().and_then(|load| load.parse().ok()).unwrap_or(0.0);
+    let load = LoadAverage::from_file("/proc/loadavg").map_or(0.0, |load| f64::from(load.one));
     timeout_for_load(load / std::thread::available_parallelism().map_or(1, usize::from) as f64)
 }
 

@@ -5,6 +5,8 @@
 
 use nix::libc;
 use nix::unistd::{Pid, getsid};
+use procfs_core::FromRead as _;
+use procfs_core::process::Stat;
 use std::fs::read_to_string;
 
 /// The pid of the app that uses a connection held by process `peer`. `quire run` holds the connections of the programs
@@ -25,13 +27,14 @@ pub fn is_stopped(pid: u32) -> bool {
 /// process counts as stopped, so only that number can prove that it runs.
 pub fn probe(pid: u32) -> (bool, u64) {
     match stat(pid) {
-        Some((state, ticks)) => (state == 'T' || is_frozen(pid), ticks),
+        Some(stat) => (stat.state == 'T' || is_frozen(pid), stat.utime + stat.stime),
         None => (true, cpu_nanos(pid).unwrap_or_default()),
     }
 }
 
-fn stat(pid: u32) -> Option<(char, u64)> {
-    parse(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/stat")).ok()?))
+/// The state of a process, unless it has ended or is hidden.
+pub fn stat(pid: u32) -> Option<Stat> {
+    Stat::from_file(format!("/proc/{pid}/stat")).ok()
 }
 
 fn cpu_nanos(pid: u32) -> Option<u64> {
@@ -53,19 +56,8 @@ fn is_descendant(pid: u32, from: u32) -> bool {
 pub fn ancestors(pid: u32) -> impl Iterator<Item = u32> {
     /// Maximum number of ancestors to check.
     const MAX_DEPTH: usize = 64;
-    let parent = |pid: &u32| {
-        let stat = read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
-    };
+    let parent = |pid: &u32| u32::try_from(stat(*pid)?.ppid).ok();
     std::iter::successors(parent(&pid), parent).take(MAX_DEPTH)
-}
-
-/// Parses state and processor time from `/proc/PID/stat`. The command name before them may contain any character.
-fn parse(stat: &str) -> Option<(char, u64)> {
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-    let state = fields.next()?.chars().next()?;
-    let mut times = fields.skip(10).map_while(|field| field.parse::<u64>().ok());
-    Some((state, times.next()? + times.next()?))
 }
 
 /// Whether a process's control group is frozen, as by `docker pause`. `/proc` shows such a process as sleeping.
@@ -90,16 +82,24 @@ pub fn boot_id() -> std::io::Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{cpu_nanos, is_descendant, parse, probe};
+    use super::{cpu_nanos, is_descendant, probe};
     use nix::sys::signal::{Signal, kill};
     use nix::unistd::Pid;
+    use std::io::Read as _;
+    use std::process::{Command, Stdio};
     use std::time::{Duration, Instant};
 
     #[test]
     fn a_stopped_process_differs_from_a_sleeping_one() {
-        let stat = "17 (a) T (b) S 1 17 17 0 -1 4194560 109 0 0 0 3 4 0 0 20 0 1 0 100 1 1";
-        assert_eq!(parse(stat), Some(('S', 7)));
-        let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        // The process's name looks like a state, and isn't UTF-8.
+        let rename = r"printf 'a) T (\377' >/proc/$$/comm; echo; read line";
+        let mut child = Command::new("sh")
+            .args(["-c", rename])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
         let pid = Pid::from_raw(child.id() as i32);
         let until = |is_stopped| {
             let began = Instant::now();

@@ -2,6 +2,8 @@
 
 use super::Testbed;
 use anyhow::Context as _;
+use procfs_core::FromRead as _;
+use procfs_core::process::Status;
 use serde::Serialize;
 
 /// `/proc` reports times in hundredths of a second (`USER_HZ`), whatever the kernel's own tick is.
@@ -17,17 +19,15 @@ struct CpuUsage {
 impl CpuUsage {
     /// The usage of one process since its start.
     fn by(pid: u32) -> anyhow::Result<CpuUsage> {
-        let read = |path: String| std::fs::read_to_string(&path).context(path);
-        let stat = read(format!("/proc/{pid}/stat"))?;
-        // The program's name, in parentheses, may have spaces.
-        let numbers = stat.rsplit_once(") ").map(|(_, rest)| rest.split(' ')).into_iter().flatten();
-        let ticks: f64 = numbers.skip(11).take(2).filter_map(|ticks| ticks.parse::<f64>().ok()).sum();
+        let stat =
+            quire_node_util::process::stat(pid).with_context(|| format!("can't read /proc/{pid}/stat"))?;
+        let ticks = (stat.utime + stat.stime) as f64;
         let mut switches = 0.0;
         for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
             // The thread may have exited.
-            let Ok(status) = std::fs::read_to_string(thread?.path().join("status")) else { continue };
-            let counts = status.lines().filter_map(|line| line.split_once("ctxt_switches:"));
-            switches += counts.filter_map(|(_, count)| count.trim().parse::<f64>().ok()).sum::<f64>();
+            let Ok(status) = Status::from_file(thread?.path().join("status")) else { continue };
+            switches += status.voluntary_ctxt_switches.unwrap_or(0) as f64;
+            switches += status.nonvoluntary_ctxt_switches.unwrap_or(0) as f64;
         }
         Ok(CpuUsage { milliseconds: ticks / TICKS_PER_MILLISECOND, switches })
     }

@@ -3,6 +3,7 @@
 //! If it has, other programs have seen everything that the node wrote, synced or not. Otherwise the power may have been
 //! cut, and only changes made since the boot can be attributed to another program.
 
+use procfs_core::{FromRead as _, Uptime};
 use quire_node_util::files::remove_if_there;
 use quire_vfs::fault;
 use std::io;
@@ -98,9 +99,8 @@ fn now() -> Option<(String, SystemTime)> {
     if let Some(began) = fault::boot_time_override() {
         return Some((format!("{began:?}"), began));
     }
-    let uptime = std::fs::read_to_string("/proc/uptime").ok()?;
-    let seconds: f64 = uptime.split(' ').next()?.parse().ok()?;
-    let began = SystemTime::now().checked_sub(Duration::try_from_secs_f64(seconds).ok()?)?;
+    let uptime = Uptime::from_file("/proc/uptime").ok()?;
+    let began = SystemTime::now().checked_sub(uptime.uptime_duration())?;
     Some((quire_node_util::process::boot_id().ok()?, began))
 }
 
