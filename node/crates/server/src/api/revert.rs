@@ -86,7 +86,7 @@ async fn run_tables(State(api): ApiState, params: &Params, is_preview: bool) -> 
     let view = api.historical_view(&name, at).await?;
     let database = catalog::open(&api.node, &name, false, None).await?;
     let policy = Policy { force: params.flag("force"), ..Policy::default() };
-    let job = RevertJob { states: vec![(EARLIER, view.clone())], policy, is_preview };
+    let job = RevertJob { states: vec![(EARLIER, view.clone())], sources: &[EARLIER], policy, is_preview };
     let reverted = revert_job::run(&api, &permit, &database, job, timeout, TableRevert(tables));
     let (report, commit) = match reverted.await? {
         Ok(report) => report,

@@ -14,7 +14,7 @@ use super::refused::HttpResult;
 use super::revert_job::RevertWork;
 use super::{Params, body, revert_job};
 use crate::backup::revert::{
-    self, ChangeSource, EARLIER, Policy, RevertError, RevertReport, Selection, UNTIL, Undone,
+    self, ChangeSource, EARLIER, MAIN, Policy, RevertError, RevertReport, Selection, UNTIL, Undone,
 };
 use crate::backup::revert_job::RevertJob;
 use crate::backup::stop::{RowBudget, RowUse, Stop};
@@ -49,7 +49,12 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     let requests = if is_one_commit { to.transaction_id().await?.map_or(1, TxnId::requests) } else { 1 };
     let policy = Policy { force: params.flag("force"), ..Policy::default() };
     let undone_index = to.index;
-    let job = RevertJob { states: vec![(EARLIER, from.clone()), (UNTIL, to.clone())], policy, is_preview };
+    let job = RevertJob {
+        states: vec![(EARLIER, from.clone()), (UNTIL, to.clone())],
+        sources: &[MAIN, EARLIER],
+        policy,
+        is_preview,
+    };
     let diff = Diff::new(from, to).await?;
     let database = catalog::open(&api.node, &name, false, None).await?;
     let work = UndoWork { diff, filter, index: undone_index, requests, is_confirmed };

@@ -15,13 +15,15 @@ use std::sync::Arc;
 pub(crate) struct RevertJob {
     /// The earlier states, with their schema names.
     pub states: Vec<(&'static str, Arc<HistoricalView>)>,
+    /// The schemas whose rows the result will have.
+    pub sources: &'static [&'static str],
     pub policy: Policy,
     /// Whether to roll back instead of committing.
     pub is_preview: bool,
 }
 
 impl RevertJob {
-    /// Runs `work` in a write transaction. Before that, it checks the earlier state of the `tables` that `work` is
+    /// Runs `work` in a write transaction. Before that, it checks the `tables` that `work` is
     /// expected to write. Blocks. If the inner result is an error, nothing was changed.
     pub(crate) fn run<T>(
         &mut self,
@@ -39,7 +41,8 @@ impl RevertJob {
         db.execute_batch("PRAGMA foreign_keys=OFF; PRAGMA ignore_check_constraints=ON")
             .map_err(|error| write_failure(&error, gate_log.take()))?;
         stop.watch(&mut db).map_err(sqlite("beginning to write"))?;
-        let checked = tables(&mut db).and_then(|tables| Ok(self.policy.earlier.run(&db, &tables)?));
+        let checked =
+            tables(&mut db).and_then(|tables| Ok(self.policy.prior.run(&db, &tables, self.sources)?));
         if checked.is_ok() {
             db.execute_batch("BEGIN IMMEDIATE").map_err(|error| write_failure(&error, gate_log.take()))?;
         }

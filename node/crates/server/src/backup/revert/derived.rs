@@ -15,7 +15,7 @@
 
 use super::catalog::{self, Columns, SchemaObject, TableNames, column_list, hash, is_sql_error, values};
 use super::virtual_tables::{Content, VirtualTable};
-use super::{EARLIER, FailedCheck, MAIN, Policy, RevertError};
+use super::{FailedCheck, MAIN, Policy, RevertError};
 use crate::backup::indexes::StoredIndex;
 use crate::sql::keywords::identifier;
 use crate::sql::words::{Word, generated_expressions, words};
@@ -26,24 +26,37 @@ use std::collections::{BTreeMap, HashMap};
 /// The maximum number of the app's results held in memory, at about 30 bytes each.
 const MAX_RECORDED: usize = 4_000_000;
 
-/// For some tables, whether the node reproduces their derived data in the earlier state. That state never changes, and
-/// is slow to read, so it is best checked before the write lock is taken.
+/// The results of the first step, from before the write lock was taken: it reads whole tables, which would block the app.
+/// They describe the node and the app rather than the rows, so they hold as long as a table's definition does.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct EarlierChecks(BTreeMap<String, bool>);
+pub(crate) struct PriorChecks(BTreeMap<(&'static str, String), PriorCheck>);
 
-impl EarlierChecks {
-    pub(crate) fn run(&mut self, db: &Connection, tables: &[String]) -> Result<()> {
+#[derive(Clone, Debug)]
+struct PriorCheck {
+    /// The table, with its indexes and triggers.
+    definition: Vec<SchemaObject>,
+    is_reproduced: bool,
+}
+
+impl PriorChecks {
+    /// Checks tables in some states, in one read transaction.
+    pub(crate) fn run(&mut self, db: &Connection, tables: &[String], schemas: &[&'static str]) -> Result<()> {
+        let snapshot = db.unchecked_transaction()?;
         for table in tables {
-            let is_reproduced = self.is_reproduced(db, table)?;
-            self.0.insert(table.to_ascii_lowercase(), is_reproduced);
+            for schema in schemas {
+                let check = self.check(db, schema, table)?;
+                self.0.insert((schema, table.to_ascii_lowercase()), check);
+            }
         }
-        Ok(())
+        snapshot.commit()
     }
 
-    fn is_reproduced(&self, db: &Connection, table: &str) -> Result<bool> {
-        match self.0.get(&table.to_ascii_lowercase()) {
-            Some(known) => Ok(*known),
-            None => is_reproduced(db, EARLIER, table),
+    fn check(&self, db: &Connection, schema: &'static str, table: &str) -> Result<PriorCheck> {
+        let mut definition = catalog::objects(db, schema)?;
+        definition.retain(|object| object.table.eq_ignore_ascii_case(table));
+        match self.0.get(&(schema, table.to_ascii_lowercase())) {
+            Some(prior) if prior.definition == definition => Ok(prior.clone()),
+            _ => Ok(PriorCheck { definition, is_reproduced: is_reproduced(db, schema, table)? }),
         }
     }
 }
@@ -61,8 +74,10 @@ impl Suspects {
     ) -> Result<Suspects> {
         let (mut suspects, mut room) = (Vec::new(), MAX_RECORDED);
         for table in tables.iter() {
-            let is_trusted = policy.earlier.is_reproduced(db, table)?
-                && (!schemas.contains(&MAIN) || is_reproduced(db, MAIN, table)?);
+            let mut is_trusted = true;
+            for schema in schemas {
+                is_trusted = is_trusted && policy.prior.check(db, schema, table)?.is_reproduced;
+            }
             if is_trusted {
                 continue;
             }
@@ -143,7 +158,7 @@ fn is_reproduced(db: &Connection, schema: &'static str, table: &str) -> Result<b
                 let select = format!("SELECT NOT EXISTS (SELECT 1 FROM {schema}.{quoted} WHERE {differs})");
                 db.query_row(&select, [], |row| row.get(0))
             }
-            // Tokenizing all text would block writers for too long, and the restored text is in the earlier state.
+            // Tokenizing all text takes long, and the restored text is in the earlier state.
             Kind::Tokens(_) if schema == MAIN => continue,
             Kind::Entries(_) | Kind::Tokens(_) => {
                 needs_integrity_check = true;

@@ -30,7 +30,7 @@ mod triggers;
 mod undo;
 mod virtual_tables;
 
-pub(crate) use derived::EarlierChecks;
+pub(crate) use derived::PriorChecks;
 pub(crate) use foreign_keys::{KeyHistory, ParentKey};
 pub(crate) use rows::Undone;
 pub(crate) use tables::{Reverted, revert_tables};
@@ -44,7 +44,7 @@ use quire_node_util::extensions::with_hint;
 pub(crate) const EARLIER: &str = "was";
 /// The schema name under which the state at the end of the undone range is attached.
 pub(crate) const UNTIL: &str = "until";
-const MAIN: &str = "main";
+pub(crate) const MAIN: &str = "main";
 
 const MISMATCH: &str = "the node doesn't compare text or compute values as the app does";
 const MISMATCH_REMEDY: &str = "start the nodes with the same SQLite extensions as the app (--load-extension), revert the \
@@ -56,7 +56,7 @@ pub(crate) struct Policy {
     /// Whether to override the errors for which [`RevertError::can_force`] is true.
     pub force: bool,
     pub history: KeyHistory,
-    pub earlier: EarlierChecks,
+    pub prior: PriorChecks,
 }
 
 impl Policy {

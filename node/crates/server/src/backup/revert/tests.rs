@@ -97,7 +97,10 @@ impl History {
                 std::fs::write(&path, &self.states[state].0).unwrap();
                 db.execute("ATTACH ?1 AS ?2", [&format!("file:{}?mode=ro", path.display()), schema]).unwrap();
             }
-            db.execute_batch("PRAGMA ignore_check_constraints = ON; BEGIN IMMEDIATE").unwrap();
+            db.execute_batch("PRAGMA ignore_check_constraints = ON").unwrap();
+            // Other tables are checked under the lock, as if the undo had changed meanwhile.
+            policy.prior.run(&db, &["t".into()], &[MAIN, EARLIER]).unwrap();
+            db.execute_batch("BEGIN IMMEDIATE").unwrap();
             match work(&mut db, &policy) {
                 Err(RevertError::NeedsHistory(keys)) => policy.history.track(keys),
                 result => return result.inspect(|_| db.execute_batch("COMMIT").unwrap()),

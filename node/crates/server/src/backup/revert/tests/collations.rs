@@ -7,6 +7,7 @@ use super::*;
 use crate::backup::indexes::tests::use_unicode_nocase;
 use quire_raft::rng::{Rng, seed};
 use rusqlite::ffi;
+use std::cell::Cell;
 use std::ffi::c_int;
 
 const DEFAULT_CASES: u64 = 250;
@@ -103,6 +104,37 @@ fn a_change_that_avoids_the_difference_is_accepted() {
             "(5, 'ok')"
         );
     }
+}
+
+/// Regression: the undo of one row blocked the app's writes while it read the whole index.
+#[test]
+fn the_write_lock_is_not_held_while_a_table_is_checked() {
+    thread_local!(static COMPARISONS: Cell<usize> = const { Cell::new(0) });
+    fn count_comparisons(db: &Connection) {
+        let compare = |a: &str, b: &str| {
+            COMPARISONS.set(COMPARISONS.get() + 1);
+            a.cmp(b)
+        };
+        db.create_collation("NOCASE", compare).unwrap();
+    }
+    let series = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000)";
+    let setup = format!("{}; {series} INSERT INTO t SELECT i, 'n' || i, 0 FROM n", TABLES[0]);
+    let mut history = history(use_builtins, count_comparisons, &setup);
+    let state = history.commit("DELETE FROM t WHERE id = 7");
+    let changes = history.changes(state - 1, state);
+    let source = |visit: &mut dyn FnMut(&Pair, Option<&Change>) -> ScanControl| {
+        for (pair, rows) in &changes {
+            rows.iter().for_each(|change| _ = visit(pair, change.as_ref()));
+        }
+        Ok(())
+    };
+    let undone = history.run((state - 1, state), false, |db, policy| {
+        assert!(COMPARISONS.take() >= 1000);
+        undo(db, &source, Selection::default(), policy)
+    });
+    undone.unwrap();
+    assert_eq!(history.text("SELECT name FROM t WHERE id = 7"), "'n7'");
+    assert!(COMPARISONS.get() < 100, "{} comparisons under the lock", COMPARISONS.get());
 }
 
 #[test]
