@@ -13,8 +13,8 @@ use quire_node_server::backup::import::{
     Commas, ImportColumn, ImportOptions, Plan, encoding, looks_like_rows, separator,
 };
 use quire_node_server::backup::input::Input;
-use quire_node_server::sql::keywords::quoted;
 use quire_node_util::header::has_sqlite_header;
+use quire_node_util::keywords::quoted;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::ExitCode;

@@ -62,7 +62,7 @@ use process::signals::Signals;
 use process::workers::WorkerManager;
 use quire_node_apps::data::DataKind;
 use quire_node_engine::config::Config;
-use quire_node_server::backup::stop::Stop;
+use quire_node_load::Stop;
 use quire_node_supervisor as supervisor;
 use quire_vfs::gate::client::{CLAIM_VARIABLE, ClientError};
 use quire_vfs::gate::proto::RefusalCode;

@@ -6,6 +6,7 @@ pub mod extensions;
 pub mod files;
 pub mod header;
 pub mod journal_mode;
+pub mod keywords;
 pub mod limits;
 pub mod list;
 pub mod lock;

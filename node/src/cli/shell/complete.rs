@@ -2,7 +2,7 @@
 
 use super::mode::MODES;
 use super::session::LEVELS;
-use quire_node_server::sql::keywords::{KEYWORDS, quoted};
+use quire_node_util::keywords::{KEYWORDS, quoted};
 use std::collections::BTreeSet;
 
 /// The tables and views of a database, and their columns.

@@ -6,7 +6,7 @@ use super::output::ShellOutput;
 use super::reply::Rows;
 use super::table::TextTable;
 use quire_node_server::sql::bindings::blob_literal;
-use quire_node_server::sql::keywords::quoted;
+use quire_node_util::keywords::quoted;
 use std::io;
 use unicode_width::UnicodeWidthStr;
 

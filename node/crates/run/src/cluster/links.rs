@@ -15,7 +15,7 @@ use anyhow::Context as _;
 use quire_node_apps::data::DataKind;
 use quire_node_apps::{Ending, RunReport, printable};
 use quire_node_core::faults::FaultCause;
-use quire_node_server::backup::stop::Stop;
+use quire_node_load::Stop;
 use quire_node_util::lock::lock;
 use quire_vfs::shim::vfs::SOCKET;
 use std::path::{Path, PathBuf};

@@ -11,7 +11,7 @@ use crate::system::inode;
 use anyhow::{Context as _, bail, ensure};
 use quire_node_engine::db::storage::creation;
 use quire_node_engine::db::storage::side_file::side_path;
-use quire_node_server::backup::stop::Stop;
+use quire_node_load::Stop;
 use quire_node_util::escape::quoted;
 use quire_node_util::files::{beside, exists};
 use quire_node_util::header::has_sqlite_header;

@@ -35,8 +35,7 @@ use anyhow::{Context as _, bail};
 use quire_node_engine::db::sql;
 use quire_node_engine::db::storage::creation;
 use quire_node_engine::db::storage::side_file::side_path;
-use quire_node_server::backup::load::{self, LoadError, Overwrite};
-use quire_node_server::backup::stop::Stop;
+use quire_node_load::{LoadError, Overwrite, Stop};
 use quire_node_util::files::{beside, exists, stat};
 use quire_node_util::name;
 use quire_node_util::user_files::{self, LINK_SUFFIX, ORIGINAL_SUFFIX};
@@ -239,10 +238,10 @@ impl Databases {
                 file.display()
             );
         }
-        load::check_pages(&mut source.reader, stop)?;
+        quire_node_load::check_pages(&mut source.reader, stop)?;
         let found = self.open_or_create(&self.path(name), source.page_size)?;
         if !has_content(&found)? {
-            load::check_space_to_copy(&self.directory, source.file.len())?;
+            quire_node_load::check_space_to_copy(&self.directory, source.file.len())?;
             return Ok(Some(found));
         }
         if !are_same(&source.reader, &found) {
@@ -290,14 +289,14 @@ impl Databases {
         // An app on another machine may be writing to the database.
         let overwrite = Overwrite::IfEmpty;
         let copied = if size == source.page_size {
-            load::copy(&source.reader, writer()?, overwrite, stop)
+            quire_node_load::copy(&source.reader, writer()?, overwrite, stop)
         } else {
             // The database already existed, empty, with a different page size.
             let staging =
                 tempfile::Builder::new().prefix(".quire-").tempdir_in(self.directory.join("../staging"))?;
             let converted = staging.path().join("converted");
-            load::convert(&source.reader, size, &converted, stop)?;
-            load::copy(&Connection::open(&converted)?, writer()?, overwrite, stop)
+            quire_node_load::convert(&source.reader, size, &converted, stop)?;
+            quire_node_load::copy(&Connection::open(&converted)?, writer()?, overwrite, stop)
         };
         match copied {
             Err(LoadError::Unknown(why)) => {

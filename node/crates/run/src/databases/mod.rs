@@ -18,7 +18,7 @@ pub(crate) mod source;
 
 use anyhow::{Context as _, bail};
 use quire_node_engine::db::sql;
-use quire_node_server::backup::stop::Stop;
+use quire_node_load::Stop;
 use quire_vfs::format::PageSize;
 use quire_vfs::gate::client::{ClientError, SocketGate, claim};
 use quire_vfs::gate::proto::{Cause, Hello, RefusalCode};

@@ -13,13 +13,13 @@
 use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::{Params, body};
-use crate::backup::load;
 use crate::backup::revert::shadow_tables;
-use crate::backup::stop::{RowBudget, RowUse, Stop};
+use crate::backup::row_budget::{RowBudget, RowUse};
 use axum::extract::State;
 use quire_node_archive::history::diff::{Diff, TableLookup};
 use quire_node_archive::history::point_in_time::rfc3339;
 use quire_node_archive::history::view::HistoricalView;
+use quire_node_load::Stop;
 use quire_node_util::extensions;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -58,7 +58,8 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
             response["differences"] = diff.paired(&filter, limit, &budget).map_err(failed)?.into();
         } else {
             if !filter.tables.is_empty() {
-                response = describe_tables(&diff, &lookup).map_err(load::sqlite("reading the archive"))?;
+                response = describe_tables(&diff, &lookup)
+                    .map_err(quire_node_load::sqlite("reading the archive"))?;
             }
             response["differences"] = diff.differences(limit, &budget).map_err(failed)?.into();
         }

@@ -25,7 +25,7 @@ use super::missing;
 use super::older::{ArchivedChanges, OlderChanges, OlderChangesError};
 use super::position;
 use super::refused::Refused;
-use crate::backup::stop::{RowBudget, RowUse};
+use crate::backup::row_budget::{RowBudget, RowUse};
 use crate::feed::event;
 use crate::feed::memory::SubscriberMemory;
 use crate::feed::segment::FeedRecord;

@@ -2,7 +2,6 @@
 
 use super::error;
 use crate::backup::import::ImportOptionError;
-use crate::backup::load::LoadError;
 use crate::sql::params::ParamError;
 use crate::sql::service::InvalidCall;
 use axum::http::StatusCode;
@@ -11,6 +10,7 @@ use quire_node_archive::ArchiveError;
 use quire_node_engine::cluster::LeaderError;
 use quire_node_engine::cluster::catalog::OpenError;
 use quire_node_engine::node::archived::HistoryError;
+use quire_node_load::LoadError;
 use tokio::task::JoinError;
 
 /// Status and reason of a refusal. A plain string converts to status 400.

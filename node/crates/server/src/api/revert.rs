@@ -16,10 +16,8 @@ use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::revert_job::RevertWork;
 use super::{Params, body, revert_job};
-use crate::backup::load::{self, Overwrite};
 use crate::backup::revert::{self, EARLIER, Policy, RevertError, RevertReport, Reverted};
 use crate::backup::revert_job::RevertJob;
-use crate::backup::stop::Stop;
 use axum::extract::State;
 use axum::response::IntoResponse as _;
 use quire_node_archive::history::point_in_time::rfc3339;
@@ -27,6 +25,7 @@ use quire_node_archive::history::view::HistoricalView;
 use quire_node_engine::cluster::catalog;
 use quire_node_engine::db::database::Database;
 use quire_node_engine::gate::own::WriteTarget;
+use quire_node_load::{Overwrite, Stop};
 use rusqlite::Connection;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -55,8 +54,8 @@ pub(super) async fn revert(State(api): ApiState, params: Params) -> HttpResult {
     }
     let source = view.clone();
     let revert = move |target: &WriteTarget, stop: &_| {
-        let source = source.connect().map_err(load::sqlite("opening the historical state"))?;
-        load::copy(&source, target.connect()?, overwrite, stop).map(|()| target.last_commit())
+        let source = source.connect().map_err(quire_node_load::sqlite("opening the historical state"))?;
+        quire_node_load::copy(&source, target.connect()?, overwrite, stop).map(|()| target.last_commit())
     };
     let (commit, status) = permit.write(&database, timeout, revert).await?;
     info!(database = target, index = status.index, of = name, at = view.index, "restored a historical state");

@@ -11,7 +11,6 @@ use super::refused::{HttpResult, Refused};
 use super::upload::LoadPermit;
 use super::{Params, apps, body};
 use crate::backup::app::{catalog_names, catalog_without, disown_files, has_all_files};
-use crate::backup::load::{self, Overwrite};
 use crate::events::restore_event;
 use axum::extract::State;
 use quire_node_apps::record::AppRecord;
@@ -21,6 +20,7 @@ use quire_node_engine::cluster::apps::revert::RevertHandle;
 use quire_node_engine::cluster::catalog;
 use quire_node_engine::gate::own::WriteTarget;
 use quire_node_engine::uploader::resolver::{await_archived, settled_time};
+use quire_node_load::Overwrite;
 use quire_node_util::name::{CATALOG_SUFFIX, FILES_SUFFIX};
 use quire_vfs::fault;
 use rusqlite::Connection;
@@ -137,7 +137,9 @@ async fn read<T: Send + 'static>(
     view: Arc<HistoricalView>,
     query: fn(&Connection) -> rusqlite::Result<T>,
 ) -> Result<T, Refused> {
-    Ok(spawn_blocking(move || query(&view.connect()?)).await?.map_err(load::sqlite("reading the archive"))?)
+    Ok(spawn_blocking(move || query(&view.connect()?))
+        .await?
+        .map_err(quire_node_load::sqlite("reading the archive"))?)
 }
 
 /// Returns the entry that undoes the revert.
@@ -202,8 +204,8 @@ async fn write(
             true => Ok(source),
             false => catalog_without(&source, &deleted, &scratch.path().join("catalog")),
         });
-        let source = source.map_err(load::sqlite("opening the historical state"))?;
-        load::copy(&source, target.connect()?, Overwrite::Anything, stop)?;
+        let source = source.map_err(quire_node_load::sqlite("opening the historical state"))?;
+        quire_node_load::copy(&source, target.connect()?, Overwrite::Anything, stop)?;
         if is_files { disown_files(target) } else { Ok(()) }
     };
     permit.write(&database, timeout, revert).await.map(drop)

@@ -17,7 +17,7 @@ use crate::backup::revert::{
     self, ChangeSource, EARLIER, MAIN, Policy, RevertError, RevertReport, Selection, UNTIL, Undone,
 };
 use crate::backup::revert_job::RevertJob;
-use crate::backup::stop::{RowBudget, RowUse, Stop};
+use crate::backup::row_budget::{RowBudget, RowUse};
 use axum::extract::State;
 use axum::response::IntoResponse as _;
 use quire_node_archive::history::changes::ChangeFilter;
@@ -25,6 +25,7 @@ use quire_node_archive::history::diff::Diff;
 use quire_node_archive::history::paired::key_text;
 use quire_node_archive::history::point_in_time::PointInTime;
 use quire_node_engine::cluster::catalog;
+use quire_node_load::Stop;
 use quire_node_rowdiff::{Change, Pair, ScanControl};
 use quire_vfs::format::transaction::TxnId;
 use rusqlite::Connection;

@@ -2,8 +2,7 @@
 
 use super::common::Api;
 use super::refused::Refused;
-use crate::backup::load::{self, LoadError, Staged};
-use crate::backup::stop::Stop;
+use crate::backup::load::{self, Staged};
 use axum::extract::Request;
 use axum::http::{StatusCode, header};
 use bytes::{Buf as _, Bytes};
@@ -11,6 +10,7 @@ use futures_util::StreamExt as _;
 use quire_node_engine::db::database::{Database, DatabaseStatus};
 use quire_node_engine::gate::own::WriteTarget;
 use quire_node_engine::node::Node;
+use quire_node_load::{LoadError, Stop};
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::time::Duration;

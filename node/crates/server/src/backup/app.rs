@@ -1,8 +1,8 @@
 //! Reverts Quire's own databases of an app. A plain copy of their earlier state would let the machines bring later
 //! data back. `quire-node-run` defines their tables (`directory/catalog.rs`, `files/table.rs`).
 
-use super::load::{LoadError, WRITE_LOCK_TIMEOUT, sqlite, write_failure};
 use quire_node_engine::gate::own::WriteTarget;
+use quire_node_load::{LoadError, WRITE_LOCK_TIMEOUT, sqlite, write_failure};
 use rusqlite::Connection;
 use std::path::Path;
 

@@ -6,9 +6,9 @@
 //! refer to them: a row names its rowid wherever a load would give it another.
 
 use super::revert::shadow_tables;
-use crate::sql::keywords::identifier;
 use crate::sql::splitter::Splitter;
 use quire_node_util::extensions::{self, with_hint};
+use quire_node_util::keywords::identifier;
 use quire_node_util::text::hex;
 use rusqlite::limits::Limit;
 use rusqlite::types::ValueRef;
@@ -342,7 +342,7 @@ mod tests {
 
     use super::*;
     use crate::backup::script;
-    use crate::backup::stop::Stop;
+    use quire_node_load::Stop;
     use std::time::Duration;
 
     const SCHEMA: &str = r#"

@@ -15,111 +15,34 @@
 //! A load holds the database's lease, so with `lease-timeout-ms` a slow one can lose its turn to waiting writers and
 //! fail.
 
-use crate::backup::indexes;
 use crate::backup::input::Input;
-use crate::backup::script::{self, ScriptError};
-use crate::backup::stop::Stop;
+use crate::backup::script::{self};
 use crate::sql::protected;
 use flate2::read::MultiGzDecoder;
-use quire_node_engine::db::DbError;
-use quire_node_engine::db::own_writer::{GateLog, GateResponses};
+use quire_node_engine::db::own_writer::GateLog;
 use quire_node_engine::gate::own::WriteTarget;
-use quire_node_util::extensions::{self, with_hint};
+use quire_node_load::{
+    LoadError, Overwrite, SPACE_FACTOR, ScriptError, Stop, WRITE_LOCK_TIMEOUT, check_pages, check_space,
+    convert, copy, sqlite, sqlite_or_stopped, write_failure,
+};
+use quire_node_util::extensions;
 use quire_node_util::journal_mode::{JournalMode, VERSIONS, set_journal};
 use quire_node_util::limits::free_disk_bytes;
 use quire_node_util::text;
 use quire_vfs::format::PageSize;
 use quire_vfs::format::database::{DatabaseHeader, MAGIC};
 use quire_vfs::gate::proto::Outcome;
-use rusqlite::backup::{Backup, StepResult};
-use rusqlite::{Connection, ErrorCode, OpenFlags};
+use rusqlite::{Connection, OpenFlags};
 use std::fs::{DirBuilder, File};
 use std::io::{self, BufReader, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 /// The first bytes of a gzip stream.
 pub(crate) const GZIP: [u8; 2] = [0x1f, 0x8b];
-/// Besides the staged file, a load needs this multiple of the file's size: one copy each in the log, the WAL and the
-/// database file.
-const SPACE_FACTOR: u64 = 3;
 /// The number of bytes written between checks of free disk space.
 const DISK_CHECK_BYTES: u64 = 16 << 20;
-/// How long a load waits for the write lock.
-pub(super) const WRITE_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
-/// The number of pages that each backup step copies.
-const PAGES_PER_STEP: i32 = 256;
-
-/// Why a load, an import or a revert has failed.
-#[derive(Debug, thiserror::Error)]
-pub enum LoadError {
-    /// The body is empty.
-    #[error("there is nothing to load: the body is empty")]
-    Empty,
-    /// The node's disk has too little free space.
-    #[error(
-        "not enough disk space to load it: {need} bytes are needed on this node's disk, {free} are free; free \
-         up space, or load something smaller"
-    )]
-    NoSpace {
-        /// The bytes needed.
-        need: u64,
-        /// The bytes available.
-        free: u64,
-    },
-    /// The content is neither a database nor a script. The text is a hint that is appended to the message.
-    #[error("this is neither a SQLite database nor an SQL script{0}")]
-    Foreign(&'static str),
-    /// The database file or the gzip stream is not valid.
-    #[error("the file is {0}")]
-    Corrupt(String),
-    /// A conversion to another page size would sort this index by the node's collations.
-    #[error(
-        "converting the file to the database's page size would corrupt {0}, as the node doesn't compare text as the \
-         app does; load the file as a new database, or start the nodes with the same SQLite extensions as the app \
-         (--load-extension)"
-    )]
-    Reordered(String),
-    /// The SQL script failed.
-    #[error("the SQL script failed, and nothing was changed: {0}")]
-    Script(ScriptError),
-    /// The rows of a text file can't be imported.
-    #[error("{0}")]
-    Rows(String),
-    /// The database with this name has content, which the request may not overwrite.
-    #[error("{0} exists and is not empty")]
-    NotEmpty(String),
-    /// The database is one of Quire's own, and the request would change only a part of it.
-    #[error("{0}")]
-    Protected(String),
-    /// The request was cancelled or timed out before the commit.
-    #[error("the operation was cancelled, and nothing was changed: {0}")]
-    Stopped(String),
-    /// The transaction was not committed.
-    #[error("the data could not be written, and nothing was changed: {0}")]
-    Refused(String),
-    /// The transaction may or may not have been committed.
-    #[error(
-        "the outcome is unknown: the data may or may not have been written; check before you load it again: {0}"
-    )]
-    Unknown(String),
-    /// The node's replica is unavailable.
-    #[error(transparent)]
-    Database(#[from] DbError),
-    /// Staging the file failed.
-    #[error("staging the file: {0}")]
-    Io(#[from] io::Error),
-    /// A call to SQLite failed.
-    #[error("{what}: {}", with_hint(.error))]
-    Sqlite {
-        /// What was attempted.
-        what: &'static str,
-        /// SQLite's error.
-        error: rusqlite::Error,
-    },
-}
 
 /// Creates the directory for staged uploads, and removes files that an earlier process left in it.
 pub(crate) fn reset_staging_dir(data_dir: &Path) -> io::Result<PathBuf> {
@@ -132,19 +55,9 @@ pub(crate) fn reset_staging_dir(data_dir: &Path) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-fn check_space(path: &Path, need: u64) -> Result<(), LoadError> {
-    let free = free_disk_bytes(path)?;
-    if need > free { Err(LoadError::NoSpace { need, free }) } else { Ok(()) }
-}
-
 /// Refuses an upload of this size in advance, if the disk lacks space to load it.
 pub(crate) fn check_space_to_stage(staging: &Path, bytes: u64) -> Result<(), LoadError> {
     check_space(staging, bytes.saturating_mul(SPACE_FACTOR + 1))
-}
-
-/// Fails if the disk of `path` lacks the space to load `bytes` bytes into a database.
-pub fn check_space_to_copy(path: &Path, bytes: u64) -> Result<(), LoadError> {
-    check_space(path, SPACE_FACTOR.saturating_mul(bytes))
 }
 
 /// A file whose writes fail once the disk would lack the space to load it.
@@ -264,18 +177,6 @@ fn sniff(head: &[u8]) -> Result<UploadKind, LoadError> {
     Err(LoadError::Foreign("; an encrypted database must be decrypted first"))
 }
 
-pub(crate) fn sqlite(what: &'static str) -> impl FnOnce(rusqlite::Error) -> LoadError {
-    move |error| LoadError::Sqlite { what, error }
-}
-
-/// Like [`sqlite`], but reports an interruption by the [`Stop`] as [`LoadError::Stopped`].
-fn sqlite_or_stopped(what: &'static str, stop: &Stop) -> impl FnOnce(rusqlite::Error) -> LoadError {
-    move |error| match stop.interrupted(&error) {
-        Some(why) => LoadError::Stopped(format!("{what}: {why}")),
-        None => LoadError::Sqlite { what, error },
-    }
-}
-
 fn script_error(error: ScriptError) -> LoadError {
     match error {
         ScriptError::Stopped { .. } => LoadError::Stopped(error.to_string()),
@@ -335,17 +236,6 @@ pub(crate) fn prepare(staged: Staged, page_size: Option<PageSize>, stop: &Stop) 
     Ok(Ready { _dir: dir, path: converted, page_size: target_size, written })
 }
 
-/// Writes a database to a new file with this page size.
-pub fn convert(from: &Connection, target_size: PageSize, into: &Path, stop: &Stop) -> Result<(), LoadError> {
-    from.pragma_update(None, "page_size", target_size.get()).map_err(sqlite("converting the file"))?;
-    let what = "converting the file to the database's page size";
-    if let Some(index) = indexes::reordered_by_vacuum(from).map_err(sqlite_or_stopped(what, stop))? {
-        return Err(LoadError::Reordered(index));
-    }
-    from.execute("VACUUM INTO ?", [into.to_string_lossy()]).map_err(sqlite_or_stopped(what, stop))?;
-    Ok(())
-}
-
 /// Opens a staged file, which no other connection uses.
 fn open_staged(path: &Path) -> Result<Connection, LoadError> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE;
@@ -388,34 +278,6 @@ fn check_header(path: &Path, bytes: u64) -> Result<PageSize, LoadError> {
     set_journal(&mut head, JournalMode::Delete);
     file.write_all_at(&head[VERSIONS], VERSIONS.start as u64)?;
     Ok(page_size)
-}
-
-/// Runs `PRAGMA quick_check` on a file.
-pub fn check_pages(connection: &mut Connection, stop: &Stop) -> Result<(), LoadError> {
-    stop.watch(connection).map_err(sqlite("checking the file"))?;
-    // Skip CHECK constraints, as they may call functions that only the app defines.
-    let ignore = connection.pragma_update(None, "ignore_check_constraints", true);
-    ignore.map_err(sqlite("checking the file"))?;
-    match indexes::quick_check(connection) {
-        Ok(None) => Ok(()),
-        Ok(Some(result)) => {
-            // Unreferenced pages lose no rows, so suggest a repair.
-            let hint =
-                if result.contains("never used") { "; VACUUM in SQLite's shell repairs it" } else { "" };
-            Err(LoadError::Corrupt(format!("corrupt: {}{hint}", result.replace('\n', " "))))
-        }
-        Err(error) => match error.sqlite_error_code() {
-            Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
-                Err(LoadError::Corrupt(format!("corrupt: {error}")))
-            }
-            // The schema needs functions, collations or modules that only the app defines.
-            Some(ErrorCode::Unknown) => {
-                tracing::warn!("the file being loaded can't be checked completely: {error}");
-                Ok(())
-            }
-            _ => Err(sqlite_or_stopped("checking the file", stop)(error)),
-        },
-    }
 }
 
 /// Runs a script into a new file. `replaces` means that the file is for an existing database.
@@ -461,51 +323,6 @@ pub(crate) fn replace(
     copy(&open_staged(&ready.path)?, at.connect()?, overwrite, stop)
 }
 
-/// What a copy may overwrite.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Overwrite {
-    /// Any content.
-    Anything,
-    /// Only a database that is empty under the write lock.
-    IfEmpty,
-}
-
-/// Copies the database of `from` over the database of `to`, in one transaction. Both must have the same page size.
-pub fn copy(
-    from: &Connection,
-    (mut to, gate_log): (Connection, GateLog),
-    overwrite: Overwrite,
-    stop: &Stop,
-) -> Result<(), LoadError> {
-    let name =
-        to.path().and_then(|path| Path::new(path).file_stem()).unwrap_or_default().display().to_string();
-    let mut may_write = overwrite == Overwrite::Anything;
-    let backup = Backup::new(from, &mut to).map_err(sqlite("beginning to write"))?;
-    let deadline = Instant::now() + WRITE_LOCK_TIMEOUT;
-    loop {
-        if let Some(why) = stop.reason() {
-            return Err(LoadError::Stopped(why.into()));
-        }
-        // A step of no pages only takes the write lock.
-        let pages = if may_write { PAGES_PER_STEP } else { 0 };
-        match backup.step(pages).map_err(|error| write_failure(&error, gate_log.take()))? {
-            StepResult::Done => return Ok(()),
-            StepResult::More
-                if may_write || gate_log.take().granted_pages.is_some_and(|pages| pages <= 1) =>
-            {
-                may_write = true
-            }
-            StepResult::More => return Err(LoadError::NotEmpty(name)),
-            _ if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(20)),
-            _ => {
-                let why = gate_log.take().refusal.map(|refusal| refusal.to_string());
-                let why = why.unwrap_or_else(|| "another writer holds the lock; try again".into());
-                return Err(LoadError::Refused(why));
-            }
-        }
-    }
-}
-
 /// Opens a connection that changes rows or tables, unless the database is [one of Quire's own](protected).
 pub(super) fn connect_to_edit(at: &WriteTarget) -> Result<(Connection, GateLog), LoadError> {
     let (to, gate_log) = at.connect()?;
@@ -544,24 +361,12 @@ pub(crate) fn apply_script(
     Ok(ScriptResult::of(&to))
 }
 
-/// Classifies the SQLite error of a failed write, using the gate's responses.
-pub(super) fn write_failure(error: &rusqlite::Error, responses: GateResponses) -> LoadError {
-    match (responses.outcome, responses.refusal) {
-        (Some(Outcome::Unknown(why)), _) => LoadError::Unknown(why),
-        (Some(Outcome::Committed(index)), _) => LoadError::Unknown(format!(
-            "it is committed at index {index}, but not yet visible on this node: {error}"
-        )),
-        (Some(Outcome::Refused(why)), _) => LoadError::Refused(why),
-        (None, Some(refusal)) => LoadError::Refused(refusal.to_string()),
-        (None, None) => LoadError::Refused(error.to_string()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use flate2::Compression;
     use flate2::write::GzEncoder;
+    use std::time::Duration;
 
     fn prepare(staged: Staged, page_size: Option<PageSize>) -> Result<Ready, LoadError> {
         super::prepare(staged, page_size, &Stop::after(Duration::from_secs(600)))
@@ -693,24 +498,5 @@ mod tests {
             let why = super::prepare(upload(&[bytes]).unwrap(), None, &stop).unwrap_err();
             assert!(matches!(&why, LoadError::Stopped(why) if why.contains("gone")), "{why}");
         }
-    }
-
-    /// A load that may have committed is never reported as having changed nothing.
-    #[test]
-    fn an_unknown_outcome_is_not_a_refusal() {
-        let error = || rusqlite::Error::InvalidQuery;
-        let failure = |outcome| {
-            write_failure(&error(), GateResponses { outcome: Some(outcome), ..GateResponses::default() })
-        };
-        for outcome in [Outcome::Unknown("the leader is gone".into()), Outcome::Committed(7)] {
-            let why = failure(outcome);
-            assert!(matches!(why, LoadError::Unknown(_)), "{why}");
-            assert!(why.to_string().contains("unknown") && !why.to_string().contains("nothing"), "{why}");
-        }
-        // The word "unknown" in a refusal doesn't make it an unknown outcome.
-        let why = failure(Outcome::Refused("an unknown database".into()));
-        assert!(matches!(why, LoadError::Refused(_)), "{why}");
-        let why = write_failure(&error(), GateResponses::default());
-        assert!(matches!(why, LoadError::Refused(_)), "{why}");
     }
 }

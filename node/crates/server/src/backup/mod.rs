@@ -4,13 +4,12 @@ pub(crate) mod app;
 pub mod convert;
 pub mod dump;
 pub mod import;
-pub(crate) mod indexes;
 pub mod input;
 pub mod load;
 pub(crate) mod revert;
 pub(crate) mod revert_job;
+pub(crate) mod row_budget;
 pub mod script;
-pub mod stop;
 
 /// The warning for backups of an app's databases that weren't taken at one log index.
 pub const MAY_MISMATCH: &str = "an app's rows and files may not match in this backup";

@@ -1,12 +1,12 @@
 //! Runs an undo or a revert of tables on a replicated database: attaches and checks the earlier states, takes the
 //! write lock, and reads the history of keys when the checks need it.
 
-use super::load::{LoadError, WRITE_LOCK_TIMEOUT, connect_to_edit, sqlite, write_failure};
+use super::load::connect_to_edit;
 use super::revert::{KeyHistory, Policy, RevertError};
-use super::stop::Stop;
 use quire_node_archive::history::changes::{ChangeFilter, Changes, Event};
 use quire_node_archive::history::view::HistoricalView;
 use quire_node_engine::gate::own::WriteTarget;
+use quire_node_load::{LoadError, Stop, WRITE_LOCK_TIMEOUT, sqlite, write_failure};
 use quire_vfs::gate::proto::Outcome;
 use rusqlite::Connection;
 use std::path::Path;

@@ -9,12 +9,12 @@
 //! Text may be in any encoding that SQLite's shell accepts without conversion, and in UTF-16 with a byte-order mark
 //! ([`quire_node_util::text`]).
 
-use crate::backup::stop::Stop;
 use crate::sql::ffi::{Failed, execute};
 use crate::sql::nesting::{self, Nesting, TxnEffect};
 use crate::sql::splitter::Splitter;
 use crate::sql::{extension_tables, guard};
 use quire_node_engine::db::memory::{self, StatementScope};
+use quire_node_load::{ScriptError, Stop};
 use quire_node_util::extensions::with_hint;
 use quire_node_util::lock::lock;
 use quire_node_util::text::Utf8;
@@ -49,56 +49,6 @@ const IGNORED_PRAGMAS: [&str; 12] = [
 /// Pragmas that scripts may set, in addition to those that any request may set. Other pragmas may affect the whole
 /// process.
 const DUMP_PRAGMAS: [&str; 4] = ["encoding", "legacy_alter_table", "legacy_file_format", "writable_schema"];
-
-/// Why a script has failed. A failed script has no effect.
-#[derive(Debug, thiserror::Error)]
-pub enum ScriptError {
-    /// The script can't be read.
-    #[error("reading the script: {0}")]
-    Io(#[from] io::Error),
-    /// A statement failed or is not allowed.
-    #[error("line {line}: {why} (column {column}: {text})")]
-    Statement {
-        /// The line of the error if SQLite reports it, or else the line where the statement begins.
-        line: u64,
-        /// The column in that line, in characters, counted from 1.
-        column: u64,
-        /// The text at that position.
-        text: String,
-        /// The error message.
-        why: String,
-    },
-    /// The script ends inside one of its own transactions.
-    #[error(
-        "the script ends within the transaction that begins on line {line}: it was cut off, or lacks a COMMIT"
-    )]
-    CutOff {
-        /// The line of the `BEGIN` or `SAVEPOINT`.
-        line: u64,
-    },
-    /// The script is the dump of a damaged database.
-    #[error("line {line}: the transaction ends in ROLLBACK, as the dump of a damaged database does")]
-    RolledBack {
-        /// The line of the `ROLLBACK`.
-        line: u64,
-    },
-    /// The script was cancelled or timed out.
-    #[error("line {line}: {why}")]
-    Stopped {
-        /// The line where the statement begins.
-        line: u64,
-        /// Why it was stopped.
-        why: &'static str,
-    },
-    /// Setting up or ending the enclosing transaction failed.
-    #[error("{what}: {error}")]
-    Transaction {
-        /// What was attempted.
-        what: &'static str,
-        /// SQLite's error.
-        error: rusqlite::Error,
-    },
-}
 
 /// The authorizer's notes about the running statement.
 #[derive(Debug, Default)]

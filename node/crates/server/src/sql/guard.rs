@@ -10,6 +10,7 @@ use super::nesting::is_internal_savepoint;
 use super::protected;
 use super::run::UNBALANCED_TRANSACTION;
 use quire_node_engine::db::memory::{self, StatementScope};
+use quire_node_load::Cancellation;
 use quire_node_util::lock::lock;
 use rusqlite::config::DbConfig;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
@@ -39,32 +40,6 @@ pub(crate) enum SqlOrigin {
     Exclusive,
     /// A client's VACUUM, which internally begins a transaction and attaches a temporary file.
     Vacuum,
-}
-
-/// A flag that is set once the caller stops waiting for a result. Clones share it.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Cancellation(Arc<AtomicBool>);
-
-impl Cancellation {
-    /// Returns a guard that sets the flag when dropped. The caller holds it while waiting.
-    pub(crate) fn cancel_on_drop(&self) -> CancelOnDrop {
-        CancelOnDrop(self.clone())
-    }
-
-    /// Whether the caller has stopped waiting.
-    pub(crate) fn is_cancelled(&self) -> bool {
-        self.0.load(Relaxed)
-    }
-}
-
-/// Sets its `Cancellation` when dropped.
-#[derive(Debug)]
-pub struct CancelOnDrop(Cancellation);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.0.store(true, Relaxed);
-    }
 }
 
 #[derive(Debug)]

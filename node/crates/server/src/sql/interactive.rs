@@ -4,12 +4,13 @@
 
 use super::batch::{BeginError, CommitResult, WriteConnection};
 use super::connect::shrink_caches;
-use super::guard::{Cancellation, SqlOrigin};
+use super::guard::SqlOrigin;
 use super::request::Request;
 use super::run;
 use super::service::LEADER_TIMEOUT;
 use super::writer::{WriteError, WriterSettings};
 use quire_node_engine::db::database::Database;
+use quire_node_load::Cancellation;
 use quire_node_util::lock::lock;
 use quire_node_util::text::hex;
 use std::collections::HashMap;

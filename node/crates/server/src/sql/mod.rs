@@ -28,7 +28,6 @@
 //! | `protected` | Quire's own databases, whose rows clients may not change |
 //! | `nesting` | transactions that a client's SQL begins and ends |
 //! | [`words`] | a tokenizer, for checks before SQLite parses a statement |
-//! | `keywords` | names that have to be quoted |
 //! | `connect` | opens connections through the node's gate |
 //! | `extension_tables` | creates an extension's own tables when they are first needed |
 //! | [`json`], `time` | how results are written |
@@ -48,7 +47,6 @@ mod freshness;
 pub mod guard;
 pub mod interactive;
 pub mod json;
-pub mod keywords;
 pub(crate) mod nesting;
 pub(crate) mod options;
 pub mod params;

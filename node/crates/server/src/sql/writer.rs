@@ -24,12 +24,12 @@
 use super::batch::BatchRunner;
 use super::connect::shrink_caches;
 use super::consent::{Origin, PendingRequests};
-use super::guard::Cancellation;
 use super::request::Request;
 use super::results::LocalResults;
 use super::write_queue::WriteQueue;
 use quire_node_engine::db::database::Database;
 use quire_node_engine::node::Node;
+use quire_node_load::Cancellation;
 use quire_node_util::lock::lock;
 use std::sync::atomic::{AtomicBool, Ordering::AcqRel};
 use std::sync::{Arc, Mutex, Weak};

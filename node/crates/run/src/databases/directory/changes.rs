@@ -9,7 +9,7 @@ use crate::databases::IMPORT_TIMEOUT;
 use crate::databases::paths::IMPORT_SUFFIX;
 use crate::databases::source::{ImportSource, NOT_A_DATABASE};
 use anyhow::{Context as _, ensure};
-use quire_node_server::backup::stop::Stop;
+use quire_node_load::Stop;
 use quire_node_supervisor::ManagedDirectory;
 use quire_node_util::files::stat;
 use quire_node_util::header::has_sqlite_header;

@@ -28,7 +28,7 @@ use crate::config::RunConfig;
 use crate::ignore::Ignored;
 use anyhow::{Context as _, bail, ensure};
 use catalog::{Catalog, ChangeId, Layout};
-use quire_node_server::backup::stop::Stop;
+use quire_node_load::Stop;
 use quire_node_supervisor::{DirectoryError, ManagedDirectory};
 use quire_node_util::{files, name, user_files};
 use std::io;

@@ -7,7 +7,7 @@ use crate::databases::paths::{AppPath, follow};
 use anyhow::{Context as _, ensure};
 use quire_node_engine::db::storage::creation::is_guarded;
 use quire_node_engine::db::storage::side_file::side_path;
-use quire_node_server::backup::stop::Stop;
+use quire_node_load::Stop;
 use quire_node_util::escape::line;
 use quire_node_util::files::{exists, may_exist};
 use quire_node_util::header::has_sqlite_header;

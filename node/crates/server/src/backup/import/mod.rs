@@ -15,11 +15,11 @@ mod staged;
 
 use crate::backup::input::Input;
 use crate::sql::bindings::blob_literal;
-use crate::sql::keywords::quoted;
 use batch::RowBatch;
 use encoding_rs::Encoding;
 pub use numbers::Commas;
 pub use plan::{Plan, looks_like_rows};
+use quire_node_util::keywords::quoted;
 use rows::{Field, TextRow, TextRows};
 use serde_json::{Value, json};
 pub(crate) use staged::{ImportJob, import};

@@ -1,11 +1,11 @@
 //! Imports the rows of a file that a node has received, in one transaction on an ordinary connection.
 
 use super::{ImportColumn, ImportError, ImportOptions, ImportTarget, Plan};
-use crate::backup::load::{LoadError, Staged, WRITE_LOCK_TIMEOUT, connect_to_edit, sqlite, write_failure};
-use crate::backup::stop::Stop;
+use crate::backup::load::{Staged, connect_to_edit};
 use crate::sql::request::parse_json;
 use quire_node_engine::db::own_writer::GateLog;
 use quire_node_engine::gate::own::WriteTarget;
+use quire_node_load::{LoadError, Stop, WRITE_LOCK_TIMEOUT, sqlite, write_failure};
 use quire_vfs::gate::proto::Outcome;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, params_from_iter};

@@ -1,9 +1,9 @@
 //! Queries about a schema, and small helpers for the SQL that is built from it.
 
 use crate::sql::ffi::execute;
-use crate::sql::keywords::identifier;
 use quire_node_rowdiff::Value;
 use quire_node_rowdiff::schema::value;
+use quire_node_util::keywords::identifier;
 use rusqlite::{Connection, Error, OptionalExtension as _, Result, ffi};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;

@@ -16,10 +16,10 @@
 use super::catalog::{self, Columns, SchemaObject, TableNames, column_list, hash, is_sql_error, values};
 use super::virtual_tables::{Content, VirtualTable};
 use super::{FailedCheck, MAIN, Policy, RevertError};
-use crate::backup::indexes::StoredIndex;
-use crate::sql::keywords::identifier;
 use crate::sql::words::{Word, generated_expressions, words};
+use quire_node_load::indexes::StoredIndex;
 use quire_node_rowdiff::Value;
+use quire_node_util::keywords::identifier;
 use rusqlite::{Connection, ErrorCode, Result};
 use std::collections::{BTreeMap, HashMap};
 

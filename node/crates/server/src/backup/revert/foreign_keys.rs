@@ -15,8 +15,8 @@
 
 use super::catalog::{self, Columns, TableNames, column_list, display_key, hash, is_sql_error, values};
 use super::{EARLIER, FailedCheck, MAIN, RevertError};
-use crate::sql::keywords::identifier;
 use quire_node_rowdiff::{Change, Pair, Row, Table, Value};
+use quire_node_util::keywords::identifier;
 use rusqlite::{Connection, Result};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 

@@ -7,10 +7,10 @@
 
 use super::catalog::{Columns, column_list, display_key, values};
 use super::{EARLIER, MAIN, RevertError, UNTIL};
-use crate::sql::keywords::identifier;
 use crate::sql::words::words;
 use quire_node_rowdiff::schema::value_ref;
 use quire_node_rowdiff::{Change, Row, Table, Value};
+use quire_node_util::keywords::identifier;
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, params_from_iter};
 use std::collections::HashSet;
 use std::fmt;

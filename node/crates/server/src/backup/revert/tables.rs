@@ -7,7 +7,7 @@ use super::derived::Suspects;
 use super::triggers::Usage;
 use super::virtual_tables::VirtualTable;
 use super::{EARLIER, FailedCheck, MAIN, Policy, RevertError, RevertReport};
-use crate::sql::keywords::identifier;
+use quire_node_util::keywords::identifier;
 use rusqlite::Connection;
 
 /// A reverted table.

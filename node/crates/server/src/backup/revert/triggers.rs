@@ -5,8 +5,8 @@
 
 use super::MAIN;
 use super::catalog::{self, Columns, TableNames, column_list, display_key, is_sql_error, values};
-use crate::sql::keywords::identifier;
 use quire_node_rowdiff::Value;
+use quire_node_util::keywords::identifier;
 use quire_node_util::lock::lock;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, Result};

@@ -7,9 +7,9 @@
 use super::catalog::{self, SchemaObject, TableNames, hash, is_sql_error, values};
 use super::triggers::Usage;
 use super::{MAIN, UNTIL};
-use crate::sql::keywords::identifier;
 use crate::sql::words::{Word, words};
 use quire_node_util::extensions;
+use quire_node_util::keywords::identifier;
 use rusqlite::{Connection, ErrorCode, Result};
 
 /// Where a full-text index gets its text.

@@ -2,9 +2,9 @@
 
 use crate::backup::dump::dump;
 use crate::backup::load;
-use crate::backup::stop::Stop;
 use crate::skip::skip;
 use proptest::prelude::*;
+use quire_node_load::Stop;
 use rusqlite::Connection;
 use std::path::Path;
 use std::process::Command;

@@ -4,7 +4,6 @@
 //! `QUIRE_UNDO_CASES=20000` runs more random cases.
 
 use super::*;
-use crate::backup::indexes::tests::use_unicode_nocase;
 use quire_raft::rng::{Rng, seed};
 use rusqlite::ffi;
 use std::cell::Cell;
@@ -33,7 +32,7 @@ fn use_unicode(db: &Connection) {
             }
         }
     }
-    use_unicode_nocase(db);
+    db.create_collation("NOCASE", |a, b| a.to_lowercase().cmp(&b.to_lowercase())).unwrap();
     let (name, flags) = (c"lower".as_ptr(), ffi::SQLITE_UTF8 | ffi::SQLITE_DETERMINISTIC);
     let (data, function) = (std::ptr::null_mut(), Some(lower as _));
     // SAFETY: the handle is that of an open connection, and the function needs no data.

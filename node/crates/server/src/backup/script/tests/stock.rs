@@ -1,9 +1,9 @@
 //! Random scripts must produce the same database as they do in the installed `sqlite3` shell.
 
 use crate::backup::script::run;
-use crate::backup::stop::Stop;
 use crate::skip;
 use proptest::prelude::*;
+use quire_node_load::Stop;
 use rusqlite::Connection;
 use std::io::Write as _;
 use std::path::Path;

@@ -21,7 +21,7 @@ pub const KEYWORDS: [&str; 147] = [
 ];
 
 /// Quotes a name.
-pub(crate) fn identifier(name: &str) -> String {
+pub fn identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 

@@ -3,34 +3,39 @@
 //! A database records only the names of its collations. Extensions such as sqlean and ICU replace `NOCASE` in the
 //! process that loads them, so an index that is intact for its app may be out of order for the node.
 
-use crate::sql::ffi::create_imposter;
-use crate::sql::keywords::identifier;
+use crate::imposter::create_imposter;
 use quire_node_rowdiff::Value;
 use quire_node_rowdiff::schema::{value, value_ref};
+use quire_node_util::keywords::identifier;
 use rusqlite::{Connection, Result, Row, params_from_iter};
 
 /// An index, or the b-tree of a `WITHOUT ROWID` table.
 #[derive(Clone, Debug)]
-pub(super) struct StoredIndex {
+pub struct StoredIndex {
     schema: &'static str,
     root: u32,
-    pub(super) table: String,
-    pub(super) name: String,
+    /// The name of its table.
+    pub table: String,
+    /// Its own name.
+    pub name: String,
     /// Empty for the index of a constraint.
-    pub(super) sql: String,
+    pub sql: String,
     /// Whether this is a `WITHOUT ROWID` table.
-    pub(super) is_table: bool,
-    pub(super) is_primary_key: bool,
+    pub is_table: bool,
+    /// Whether it is the table's primary key.
+    pub is_primary_key: bool,
     is_unique: bool,
     /// The fields that determine the order: the key, and then those that identify the row.
-    pub(super) fields: Vec<IndexField>,
+    pub fields: Vec<IndexField>,
 }
 
+/// A part of an index's entries.
 #[derive(Clone, Debug)]
-pub(super) struct IndexField {
+pub struct IndexField {
     /// The table's column; `None` for an expression or the rowid.
-    pub(super) column: Option<String>,
-    pub(super) is_key: bool,
+    pub column: Option<String>,
+    /// Whether it is part of the key, rather than identifying the row.
+    pub is_key: bool,
     collation: String,
     is_descending: bool,
 }
@@ -43,11 +48,7 @@ impl IndexField {
 
 impl StoredIndex {
     /// The indexes of one table, or of all tables.
-    pub(super) fn list(
-        db: &Connection,
-        schema: &'static str,
-        table: Option<&str>,
-    ) -> Result<Vec<StoredIndex>> {
+    pub fn list(db: &Connection, schema: &'static str, table: Option<&str>) -> Result<Vec<StoredIndex>> {
         let mut select = db.prepare(&format!(
             "SELECT coalesce(s.rootpage, t.rootpage) AS root, t.name AS tbl, i.name AS idx, s.sql, \
                  s.name IS NULL AS is_table, i.origin, i.\"unique\", f.seqno, f.name, f.key, f.coll, f.\"desc\" \
@@ -86,7 +87,8 @@ impl StoredIndex {
     }
 
     /// Names the index in a message.
-    pub(super) fn describe(&self) -> String {
+    /// Names it in a message.
+    pub fn describe(&self) -> String {
         match self.is_primary_key {
             true => format!("the primary key of {}", self.table),
             false => format!("the index {} of {}", self.name, self.table),
@@ -94,17 +96,13 @@ impl StoredIndex {
     }
 
     /// Whether the order depends on a collation other than `BINARY`.
-    pub(super) fn is_collated(&self) -> bool {
+    pub fn is_collated(&self) -> bool {
         self.fields.iter().any(|field| !field.has_collation("BINARY"))
     }
 
     /// Visits the entries in their stored order, which needs none of the index's collations and functions. Stops and
     /// returns false as soon as `visit` does.
-    pub(super) fn all(
-        &self,
-        db: &Connection,
-        mut visit: impl FnMut(Vec<Value>) -> Result<bool>,
-    ) -> Result<bool> {
+    pub fn all(&self, db: &Connection, mut visit: impl FnMut(Vec<Value>) -> Result<bool>) -> Result<bool> {
         let imposter = create_imposter(db, self.schema, self.root, self.fields.len())?;
         let mut select = db.prepare(&format!("SELECT * FROM {}.{imposter}", self.schema))?;
         let mut rows = select.query([])?;
@@ -118,7 +116,7 @@ impl StoredIndex {
     }
 
     /// Like [`Self::all`], for each pair of adjacent entries.
-    pub(super) fn all_adjacent(
+    pub fn all_adjacent(
         &self,
         db: &Connection,
         mut visit: impl FnMut(&[Value], &[Value]) -> Result<bool>,
@@ -132,12 +130,12 @@ impl StoredIndex {
     }
 
     /// Whether the entries are in the order of the node's collations, and unique if they must be.
-    pub(super) fn is_sorted(&self, db: &Connection) -> Result<bool> {
+    pub fn is_sorted(&self, db: &Connection) -> Result<bool> {
         self.is_sorted_except(db, |_, _| false)
     }
 
     /// Like [`Self::is_sorted`], but accepts any order of [ambiguous](Self::is_ambiguous) entries.
-    pub(super) fn is_sorted_where_unambiguous(&self, db: &Connection) -> Result<bool> {
+    pub fn is_sorted_where_unambiguous(&self, db: &Connection) -> Result<bool> {
         self.is_sorted_except(db, |first, second| self.is_ambiguous(first, second))
     }
 
@@ -171,7 +169,7 @@ impl StoredIndex {
 
     /// Whether another implementation of the collations may order these entries differently. Replacements of `NOCASE`
     /// extend it to other scripts, and may move punctuation; they keep the order of ASCII letters and digits.
-    pub(super) fn is_ambiguous(&self, first: &[Value], second: &[Value]) -> bool {
+    pub fn is_ambiguous(&self, first: &[Value], second: &[Value]) -> bool {
         for (field, pair) in self.fields.iter().zip(first.iter().zip(second)) {
             match pair {
                 (first, second) if first == second => {}
@@ -196,7 +194,7 @@ fn text(row: &Row<'_>, column: &str) -> Result<Option<String>> {
 }
 
 /// Describes an index that a `VACUUM` on the node would corrupt. It sorts all indexes anew that aren't `BINARY`.
-pub(crate) fn reordered_by_vacuum(db: &Connection) -> Result<Option<String>> {
+pub fn reordered_by_vacuum(db: &Connection) -> Result<Option<String>> {
     let _snapshot = db.unchecked_transaction()?;
     for index in StoredIndex::list(db, "main", None)?.iter().filter(|index| index.is_collated()) {
         if !index.is_sorted(db)? {
@@ -207,7 +205,7 @@ pub(crate) fn reordered_by_vacuum(db: &Connection) -> Result<Option<String>> {
 }
 
 /// The first finding of `PRAGMA quick_check`, unless the app's collations explain it.
-pub(super) fn quick_check(db: &Connection) -> Result<Option<String>> {
+pub(crate) fn quick_check(db: &Connection) -> Result<Option<String>> {
     // SQLite's findings have no codes.
     const KEY_ORDER: &str = "row not in PRIMARY KEY order for ";
     // Try a limit of one finding first, as SQLite collects all faults of b-trees in memory. It reports those first.
@@ -232,11 +230,11 @@ pub(super) fn quick_check(db: &Connection) -> Result<Option<String>> {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use super::*;
 
     /// Replaces `NOCASE` as sqlean does.
-    pub(in crate::backup) fn use_unicode_nocase(db: &Connection) {
+    fn use_unicode_nocase(db: &Connection) {
         db.create_collation("NOCASE", |a, b| a.to_lowercase().cmp(&b.to_lowercase())).unwrap();
     }
 
