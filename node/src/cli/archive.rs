@@ -17,7 +17,7 @@ use quire_node_archive::history::summary::{existed, summary, wait_timeout};
 use quire_node_archive::history::view::HistoricalView;
 use quire_node_archive::store::Archive;
 use quire_node_archive::url::{archive_url, directory_of};
-use quire_node_run::paths::replicated;
+use quire_node_local::paths::replicated;
 use quire_node_run::sqlar;
 use quire_node_server::backup::convert::NOT_CONVERTED;
 use quire_node_util::user_files::Privacy;

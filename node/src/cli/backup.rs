@@ -7,7 +7,7 @@ use super::{confirm, database, dump_body, progress, time};
 use crate::args::{BackupArgs, BackupFormat, ConfirmArgs};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use flate2::read::GzDecoder;
-use quire_node_run::paths::{AppPath, follow};
+use quire_node_local::paths::{AppPath, follow};
 use quire_node_run::sqlar;
 use quire_node_server::backup::MAY_MISMATCH;
 use quire_node_util::escape::line;

@@ -11,26 +11,14 @@
 //! | `cluster` | its place in the cluster: the node, the claim, reports and the proxy |
 //! | `files` | its files |
 //! | `databases` | its databases: import, eject and `--dir` |
-//! | `channel`, `faults`, `ignore`, `config` | a connection to the node's gate, what is broken, the patterns of `--ignore`, and the settings |
-//! | `system` | the extension's file, the C library, processes and systemd |
+//! | `config` | the settings |
+//! | `system` | the extension's file, the C library, signals and systemd |
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
-/// Prints a line to standard error. Write errors are ignored, so a closed terminal stops neither this command nor the
-/// node.
-macro_rules! note {
-    ($($text:tt)*) => {{
-        let line = format!("quire: {}\n", format_args!($($text)*));
-        let _ = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
-    }};
-}
-
-mod channel;
 mod cluster;
 mod config;
 mod databases;
-mod faults;
 mod files;
-mod ignore;
 pub mod init;
 pub mod preflight;
 mod process;
@@ -39,7 +27,6 @@ mod volume;
 
 pub use cluster::report::app_startup;
 pub use config::{ClientAddress, HealthCheck, IpNet, ProxyRoute, RunConfig};
-pub use databases::paths;
 pub use files::{extract, sqlar};
 pub use process::deployment::working_directory;
 pub use process::state::exit_code;
@@ -51,10 +38,9 @@ use cluster::catch_up::CatchUpWaiter;
 use cluster::first_start::FirstStart;
 use cluster::links::AppLinks;
 use cluster::node_process::NodeProcess;
-use databases::Databases;
 use databases::IMPORT_TIMEOUT;
 use databases::directory::AppDirectory;
-use databases::eject::Eject;
+use databases::eject::{Eject, eject_file, warn_of_files};
 use nix::sys::signal::Signal;
 use process::hooks::{self, WriteMode};
 use process::launcher::Launcher;
@@ -63,6 +49,8 @@ use process::workers::WorkerManager;
 use quire_node_apps::data::DataKind;
 use quire_node_engine::config::Config;
 use quire_node_load::Stop;
+use quire_node_local::databases::Databases;
+use quire_node_local::{note, procfs};
 use quire_node_supervisor as supervisor;
 use quire_vfs::gate::client::{CLAIM_VARIABLE, ClientError};
 use quire_vfs::gate::proto::RefusalCode;
@@ -74,7 +62,6 @@ use std::process::{Command, ExitCode};
 use std::sync::Arc;
 use std::time::Duration;
 use system::parent::{PARENT_PID_VARIABLE, end_with_parent};
-use system::procfs;
 use system::systemd::{self, Relay};
 use tokio::runtime::Builder;
 use tokio::task::spawn_blocking;
@@ -281,9 +268,9 @@ async fn eject(args: &RunConfig, config: &Config) -> anyhow::Result<()> {
         let databases = Databases::new(&data_dir)?;
         let how =
             Eject { name: args.name.as_deref(), is_local: args.no_leader, is_listed: false, stop: &stop };
-        databases.warn_of_files()?;
+        warn_of_files(&databases)?;
         for file in &args.db {
-            databases.eject(file, how).with_context(|| file.display().to_string())?;
+            eject_file(&databases, file, how).with_context(|| file.display().to_string())?;
         }
         let Some(root) = &args.dir else { return Ok(()) };
         let directory = AppDirectory::new(root, &args, &data_dir);

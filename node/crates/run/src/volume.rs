@@ -5,14 +5,15 @@
 //! default place leads other commands there. The next container finds the node by the same paths, and links it again.
 
 use crate::config::RunConfig;
-use crate::databases::paths::{AppPath, follow};
-use crate::faults::{self, RaisedFault};
 use crate::preflight::resolve;
 use crate::system::access::is_denied;
-use crate::system::inode::mount_id;
 use quire_node_apps::printable;
 use quire_node_core::faults::FaultCause;
 use quire_node_engine::node::access::Access;
+use quire_node_local::faults::{self, RaisedFault};
+use quire_node_local::inode::mount_id;
+use quire_node_local::note;
+use quire_node_local::paths::{AppPath, follow};
 use quire_node_util::files::may_exist;
 use quire_node_util::user_files;
 use std::path::{Path, PathBuf};
@@ -36,7 +37,7 @@ enum Storage {
 impl Storage {
     /// That of a path, or of where it would be created.
     fn of(path: &Path) -> Storage {
-        use crate::system::file_systems::*;
+        use quire_node_local::file_systems::*;
         let found = resolve(path).ancestors().find_map(|it| rustix::fs::statfs(it).ok());
         match found.map(|found| found.f_type as u32) {
             Some(OVERLAYFS | TMPFS | RAMFS) => Storage::Ephemeral,

@@ -1,8 +1,8 @@
 //! The three lines that `quire run` prints at its start, and the warning about two voters.
 
 use crate::config::RunConfig;
-use crate::databases::paths;
 use quire_node_apps::{NodeSummary, printable};
+use quire_node_local::paths;
 use quire_raft::quorum::majority_of;
 use std::path::Path;
 

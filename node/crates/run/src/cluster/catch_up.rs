@@ -6,12 +6,12 @@
 //! disk is full. Otherwise the wait has no limit.
 
 use super::node_process::WAIT_NOTICE_DELAY;
-use crate::channel::GateChannel;
 use crate::config::RunConfig;
-use crate::databases::paths;
 use crate::databases::{NO_MAJORITY, no_majority_to_eject};
 use anyhow::bail;
 use quire_node_apps::{CatchUpStatus, printable};
+use quire_node_local::channel::GateChannel;
+use quire_node_local::{note, paths};
 use quire_vfs::gate::proto::{Hello, ReadGoal, RefusalCode, Request, Response};
 use quire_vfs::shim::vfs::SOCKET;
 use std::cell::Cell;

@@ -1,7 +1,8 @@
 //! Requests an app's claim from the node. The claim is held for as long as the connection stays open.
 
-use crate::channel::GateChannel;
 use anyhow::bail;
+use quire_node_local::channel::GateChannel;
+use quire_node_local::note;
 use quire_vfs::gate::proto::{ClaimState, Request, Response};
 use std::io;
 use std::path::PathBuf;

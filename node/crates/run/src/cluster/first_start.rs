@@ -18,13 +18,14 @@
 use super::node_process::{NodeProcess, WAIT_NOTICE_DELAY};
 use super::{identity, report};
 use crate::config::RunConfig;
-use crate::databases::{directory, paths, source};
+use crate::databases::{directory, source};
 use crate::files::imports;
 use quire_node_apps::data::{DataKind, PendingImport};
 use quire_node_apps::{NodeSummary, RunReport};
 use quire_node_engine::config::Config;
 use quire_node_engine::node::access::Access;
 use quire_node_engine::node::pending_imports::ImportAnnouncement;
+use quire_node_local::{note, paths};
 use quire_node_util::files::may_exist;
 use quire_node_util::lock::lock;
 use quire_node_util::name::FILES_SUFFIX;

@@ -1,8 +1,8 @@
 //! Sends a command's heartbeats ([`quire_node_apps::heartbeat`]), and keeps its claim's expiry by its own clock.
 
-use crate::channel::GateChannel;
 use quire_node_apps::claim::EXPIRY;
 use quire_node_apps::heartbeat::{AppHeartbeat, HEARTBEAT_INTERVAL, HeartbeatResponse};
+use quire_node_local::channel::GateChannel;
 use quire_vfs::gate::proto::{Request, Response};
 use quire_vfs::shim::vfs::SOCKET;
 use std::path::{Path, PathBuf};

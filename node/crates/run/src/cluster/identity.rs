@@ -8,11 +8,11 @@
 
 use super::report;
 use crate::config::RunConfig;
-use crate::databases::paths::{self, RecordedPath, sanitize};
 use crate::files;
 use crate::system::systemd;
 use anyhow::{bail, ensure};
 use quire_node_apps::{NameCheck, RunReport, printable};
+use quire_node_local::paths::{self, RecordedPath, sanitize};
 use quire_node_util::name::CATALOG_SUFFIX;
 use quire_node_util::text::hex;
 use quire_node_util::user_files;

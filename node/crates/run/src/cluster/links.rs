@@ -7,8 +7,7 @@ use super::{identity, report};
 use crate::config::RunConfig;
 use crate::databases::directory::AppDirectory;
 use crate::databases::link_monitor::LinkMonitor;
-use crate::databases::{Databases, IMPORT_TIMEOUT, ImportConflict};
-use crate::faults;
+use crate::databases::{IMPORT_TIMEOUT, ImportConflict, import};
 use crate::files::RETRY_BACKOFF;
 use crate::files::imports::ImportGuard;
 use anyhow::Context as _;
@@ -16,6 +15,8 @@ use quire_node_apps::data::DataKind;
 use quire_node_apps::{Ending, RunReport, printable};
 use quire_node_core::faults::FaultCause;
 use quire_node_load::Stop;
+use quire_node_local::databases::Databases;
+use quire_node_local::{faults, note};
 use quire_node_util::lock::lock;
 use quire_vfs::shim::vfs::SOCKET;
 use std::path::{Path, PathBuf};
@@ -113,8 +114,14 @@ impl AppLinks {
         guard.obstacle()?.map_or(Ok(()), |why| Err(anyhow::Error::msg(why)))?;
         let databases = Databases::new(&self.data_dir)?;
         for file in &args.db {
-            let linked =
-                databases.adopt(file, args.name.as_deref(), args.given_name(), self.has_extension, stop);
+            let linked = import::adopt(
+                &databases,
+                file,
+                args.name.as_deref(),
+                args.given_name(),
+                self.has_extension,
+                stop,
+            );
             linked.with_context(|| file.display().to_string())?;
         }
         if let Some((directory, root)) = self.directory.as_ref().zip(args.dir.as_ref()) {

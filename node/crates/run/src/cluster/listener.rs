@@ -5,11 +5,11 @@
 //! app's processes has had open all along is the one that has accepted the connection. Only `SO_REUSEPORT` allows a second
 //! socket beside it, which the next search finds.
 
-use crate::faults::{self, RaisedFault};
-use crate::system::procfs;
-use crate::system::sockets::{self, SocketTable, TcpSocket};
 use quire_node_apps::probe::AddressOwner;
 use quire_node_core::faults::FaultCause;
+use quire_node_local::faults::{self, RaisedFault};
+use quire_node_local::procfs;
+use quire_node_local::sockets::{self, SocketTable, TcpSocket};
 use quire_node_util::lock::lock;
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -4,9 +4,10 @@
 use super::report::SummaryReceiver;
 use super::{identity, strays};
 use crate::config::RunConfig;
-use crate::databases::paths::locate;
 use crate::files::file_clock;
 use quire_node_apps::{NeighborApp, printable, uses_database};
+use quire_node_local::note;
+use quire_node_local::paths::locate;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

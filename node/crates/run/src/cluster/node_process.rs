@@ -19,6 +19,7 @@ use nix::unistd::{Gid, Group, Pid, Uid, geteuid};
 use quire_node_engine::config::Config;
 use quire_node_engine::node::access::Access;
 use quire_node_engine::node::directory::{self, DataDirError};
+use quire_node_local::note;
 use quire_vfs::gate::address::SocketPath;
 use quire_vfs::shim::vfs::SOCKET;
 use std::ffi::OsString;

@@ -2,9 +2,9 @@
 //! restarting, or of a version that refuses reports; the app runs anyway.
 
 use super::banner::Banner;
-use crate::channel::GateChannel;
-use crate::faults;
 use quire_node_apps::{AppPhase, NodeSummary, RunReport};
+use quire_node_local::channel::GateChannel;
+use quire_node_local::{faults, note};
 use quire_vfs::gate::proto::{Request, Response};
 use quire_vfs::shim::vfs::SOCKET;
 use std::path::{Path, PathBuf};

@@ -4,7 +4,7 @@
 //! `--files` replicates. Creating it fails if it exists, so running a command twice overwrites nothing there.
 
 use super::ImportConflict;
-use crate::faults::Remediable;
+use quire_node_local::faults::Remediable;
 use quire_node_util::escape::quoted;
 use quire_node_util::files::beside;
 use quire_node_util::user_files::ORIGINAL_SUFFIX;

@@ -3,11 +3,12 @@
 //! extension and the supervisor refuse to open that file for writing; other programs don't.
 
 use super::advice;
-use super::paths::{AppPath, follow, is_unreadable};
-use crate::faults::{self, RaisedFault, Remediable};
-use crate::system::procfs::users;
 use quire_node_core::faults::FaultCause;
 use quire_node_engine::db::storage::side_file::side_path;
+use quire_node_local::faults::{self, RaisedFault, Remediable};
+use quire_node_local::note;
+use quire_node_local::paths::{AppPath, follow, is_unreadable};
+use quire_node_local::procfs::users;
 use quire_node_util::files::may_exist;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! An app's database file while it is imported, and the queries that an import needs.
 
-use super::paths::{AppPath, follow};
-use crate::system::procfs;
 use anyhow::{Context as _, anyhow, bail};
+use quire_node_local::paths::{AppPath, follow};
+use quire_node_local::procfs;
 use quire_node_util::files::{beside, uri_path};
 use quire_node_util::header::{Locked, has_sqlite_header};
 use quire_node_util::user_files::ORIGINAL_SUFFIX;

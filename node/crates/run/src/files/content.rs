@@ -18,7 +18,7 @@ use super::transaction::FileTransaction;
 use super::truncation::TruncationDetector;
 use super::version::{BLOCK_BYTES, FileContent, Fingerprint, Sha256, ZERO_BLOCK, sha256};
 use super::watcher::{ContentChange, Watcher};
-use crate::system::procfs::write_descriptors;
+use quire_node_local::procfs::write_descriptors;
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::path::Path;

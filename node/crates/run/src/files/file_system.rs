@@ -7,9 +7,9 @@
 
 use super::progress::WorkProgress;
 use super::version::Fingerprint;
-use crate::system::file_systems::{BCACHEFS, BTRFS, EXT4, F2FS, OVERLAYFS, TMPFS, XFS, ZFS};
 use nix::errno::Errno;
 use nix::libc;
+use quire_node_local::file_systems::{BCACHEFS, BTRFS, EXT4, F2FS, OVERLAYFS, TMPFS, XFS, ZFS};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd as _;

@@ -10,6 +10,7 @@
 //! count too.
 
 use super::version::sha256;
+use quire_node_local::note;
 use quire_node_util::text::hex;
 use quire_node_util::user_files;
 use std::path::{Path, PathBuf};

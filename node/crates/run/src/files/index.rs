@@ -7,7 +7,8 @@
 //! After a reboot, a machine reads all files once, and can't take over until it has finished.
 
 use super::version::{FileAttributes, FileContent, FileOwner, Fingerprint, StoredFile};
-use crate::system::inode::identity;
+use quire_node_local::inode::identity;
+use quire_node_local::note;
 use quire_node_util::user_files;
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, Row};
 use std::cell::RefCell;

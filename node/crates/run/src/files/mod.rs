@@ -54,14 +54,14 @@ pub(crate) mod unreplicated;
 mod version;
 mod watcher;
 
-use crate::channel::GateChannel;
 use crate::config::RunConfig;
-use crate::databases::Databases;
-use crate::faults;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use progress::WorkProgress;
 use quire_node_apps::{FilesReport, RunReport, printable};
 use quire_node_core::faults::FaultCause;
+use quire_node_local::channel::GateChannel;
+use quire_node_local::databases::Databases;
+use quire_node_local::{faults, note};
 use quire_node_util::files::{exists, may_exist};
 use quire_node_util::name::{self, FILES_SUFFIX};
 use quire_node_util::text::truncate;

@@ -3,10 +3,11 @@
 use super::index::at_and_below;
 use super::tree::is_missing;
 use crate::config::RunConfig;
-use crate::databases::paths::{AppPath, database_of_own_file, follow};
-use crate::ignore::Ignored;
 use quire_node_apps::{SPECIAL_FILE, SkippedFile, printable};
 use quire_node_archive::url::directory_of;
+use quire_node_local::ignore::Ignored;
+use quire_node_local::note;
+use quire_node_local::paths::{AppPath, database_of_own_file, follow};
 use quire_node_util::lock::lock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -9,13 +9,14 @@
 //! has open for writing while the app hasn't. In a release that was deployed since that start, only later changes count.
 
 use crate::config::RunConfig;
-use crate::databases::paths::is_own_file;
-use crate::databases::paths::locate;
-use crate::ignore::Ignored;
-use crate::system::procfs::{self, children, with_descendants};
 use nix::libc;
 use nix::unistd::{AccessFlags, access, geteuid};
 use quire_node_apps::{RunReport, Unreplicated, printable};
+use quire_node_local::ignore::Ignored;
+use quire_node_local::note;
+use quire_node_local::paths::is_own_file;
+use quire_node_local::paths::locate;
+use quire_node_local::procfs::{self, children, with_descendants};
 use quire_node_util::files::beside;
 use quire_node_util::header::has_sqlite_header;
 use quire_node_util::lock::lock;

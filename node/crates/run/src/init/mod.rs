@@ -19,13 +19,13 @@ use crate::process::orphans::{Orphans, send_signal};
 use crate::process::signals::{Signals, is_from_terminal};
 use crate::system::access::name_of;
 use crate::system::parent::PARENT_PID_VARIABLE;
-use crate::system::procfs;
 use anyhow::{Context as _, bail, ensure};
 use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 use processes::ProcessSamples;
 pub use proposal::AppProposal;
 use proposal::WatchedApp;
+use quire_node_local::{note, procfs};
 use std::ffi::OsStr;
 use std::path::Path;
 use std::process::{Command, ExitStatus};
@@ -105,6 +105,6 @@ async fn run(command: &[String], samples: &mut ProcessSamples) -> anyhow::Result
 /// The directory's name. A link such as `current` names a release, so then it is that of its parent.
 fn app_name(directory: &Path) -> String {
     let named = directory.parent().filter(|_| directory.is_symlink()).unwrap_or(directory);
-    let name = crate::databases::paths::sanitize(&named.file_name().unwrap_or_default().to_string_lossy());
+    let name = quire_node_local::paths::sanitize(&named.file_name().unwrap_or_default().to_string_lossy());
     if quire_node_util::name::check(&name).is_ok() { name } else { "app".into() }
 }

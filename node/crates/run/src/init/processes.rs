@@ -2,9 +2,9 @@
 
 use crate::files::unreplicated::open_for_writing;
 use crate::process::hooks::is_runtime;
-use crate::system::procfs;
-use crate::system::sockets::{self, SocketTable};
 use nix::unistd::{Gid, Group, geteuid};
+use quire_node_local::procfs;
+use quire_node_local::sockets::{self, SocketTable};
 use quire_node_util::header::has_sqlite_header;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _, Write as _};

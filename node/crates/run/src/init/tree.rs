@@ -4,13 +4,13 @@
 //! has only opened it for writing, which inotify reports. Elsewhere, only the samples tell what the app has used.
 
 use super::processes::ProcessSamples;
-use crate::databases::paths::is_own_file;
 use crate::files::unreplicated::{
     CODE_DIRECTORIES, FileTime, file_clock, is_quire_directory, is_written_since,
 };
-use crate::system::procfs;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 use nix::unistd::geteuid;
+use quire_node_local::paths::is_own_file;
+use quire_node_local::procfs;
 use quire_node_util::header::has_sqlite_header;
 use quire_node_util::user_files::is_journal;
 use std::collections::{BTreeMap, BTreeSet};

@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use nix::unistd::{Group, geteuid};
 use quire_node_engine::config::Config;
 use quire_node_engine::node::access::AccessError;
+use quire_node_local::note;
 use quire_node_util::files::may_exist;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;

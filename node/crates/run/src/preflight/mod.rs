@@ -14,10 +14,10 @@ use crate::cluster::node_process::NodeProcess;
 use crate::config::RunConfig;
 use crate::process::workers::WorkerCommand;
 use crate::process::{hooks, program};
-use crate::system::procfs;
 use anyhow::{Context as _, bail};
 use quire_node_engine::config::Config;
 use quire_node_engine::db::sql;
+use quire_node_local::{note, procfs};
 use quire_node_util::files::may_exist;
 use std::ffi::OsStr;
 use std::fs::File;
@@ -115,7 +115,7 @@ pub(crate) fn create_directories(args: &RunConfig, config: &Config) -> anyhow::R
 
 fn check_flags(args: &RunConfig, mistakes: &mut Mistakes) {
     mistakes.check(args.check());
-    mistakes.check(crate::ignore::Ignored::new(&args.ignore));
+    mistakes.check(quire_node_local::ignore::Ignored::new(&args.ignore));
     if args.name.is_some() && args.db.len() > 1 {
         mistakes.add("--name can't be used with more than one --db".into());
     }

@@ -2,10 +2,10 @@
 
 use super::Mistakes;
 use crate::config::RunConfig;
-use crate::system::procfs;
-use crate::system::sockets::{self, SocketTable, accepts};
 use anyhow::{Context as _, anyhow, bail};
 use quire_node_engine::config::Config;
+use quire_node_local::procfs;
+use quire_node_local::sockets::{self, SocketTable, accepts};
 use socket2::{Domain, Socket, Type};
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};

@@ -9,9 +9,9 @@
 use super::probe::{self, HealthError};
 use crate::cluster::listener::describe;
 use crate::config::{ClientAddress, HealthCheck, RunConfig};
-use crate::system::procfs;
-use crate::system::sockets::{SocketTable, TcpSocket};
 use nix::unistd::geteuid;
+use quire_node_local::procfs;
+use quire_node_local::sockets::{SocketTable, TcpSocket};
 use tokio::net::lookup_host;
 
 /// The sockets that get the connections to an address.

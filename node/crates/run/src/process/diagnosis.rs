@@ -5,12 +5,12 @@
 //! database is opened, and the app's processes are inspected then. For each database that it opens, the extension
 //! leaves a mark in the process's memory mappings.
 
-use crate::faults::{self, RaisedFault};
-use crate::system::procfs;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use nix::unistd::geteuid;
 use quire_node_core::faults::FaultCause;
 use quire_node_engine::db::storage::side_file::side_path;
+use quire_node_local::faults::{self, RaisedFault};
+use quire_node_local::{note, procfs};
 use quire_vfs::gate::lock::{gate_path, is_marked_in};
 use quire_vfs::shim::vfs::{is_empty_file, is_uncreated};
 use std::collections::BTreeSet;

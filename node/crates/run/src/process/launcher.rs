@@ -10,7 +10,6 @@ use super::hooks::{self, WriteMode};
 use crate::cluster::identity;
 use crate::config::RunConfig;
 use crate::databases::directory::{AppDirectory, POLL_INTERVAL};
-use crate::faults::{self, RaisedFault};
 use crate::system::env_file;
 use crate::system::parent::PARENT_PID_VARIABLE;
 use anyhow::Context as _;
@@ -19,6 +18,8 @@ use quire_node_apps::release::StartOrigin;
 use quire_node_core::faults::FaultCause;
 use quire_node_engine::config::Config;
 use quire_node_engine::db::sql;
+use quire_node_local::faults::{self, RaisedFault};
+use quire_node_local::note;
 use quire_node_supervisor::{
     self as supervisor, Launch, ManagedDirectory, RefusalHandler, SupervisorSettings, WriteRefusal,
 };

@@ -2,10 +2,9 @@
 //!
 //! It samples TCP connections, so it misses brief ones and Unix sockets. A server that the app has started is its own.
 
-use crate::faults;
-use crate::system::procfs;
-use crate::system::sockets::{self, SocketTable};
 use quire_node_core::faults::FaultCause;
+use quire_node_local::sockets::{self, SocketTable};
+use quire_node_local::{faults, note, procfs};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

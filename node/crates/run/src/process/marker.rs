@@ -1,9 +1,9 @@
 //! The files in which a machine remembers something of an app.
 
-use crate::databases::paths::sanitize;
 use anyhow::ensure;
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use nix::unistd::geteuid;
+use quire_node_local::paths::sanitize;
 use quire_node_util::files::is_absent;
 use quire_node_util::user_files;
 use std::fs::File;

@@ -1,11 +1,11 @@
 //! The app's orphans: a daemon that `pm2 start` has put into the background, or the children of a script that
 //! didn't forward a signal. As a subreaper, this command adopts and reaps them in place of process 1.
 
-use crate::system::procfs::{children, process};
 use nix::sys::prctl::set_child_subreaper;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, getpgid, getpgrp};
+use quire_node_local::procfs::{children, process};
 use std::collections::BTreeSet;
 use tokio::signal::unix::{self, SignalKind, signal};
 

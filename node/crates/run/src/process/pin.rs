@@ -6,6 +6,7 @@
 use super::marker;
 use anyhow::ensure;
 use quire_node_apps::release::{AppRelease, PinnedRelease};
+use quire_node_local::note;
 use std::path::{Path, PathBuf};
 
 const VERSION: u32 = 1;

@@ -5,11 +5,11 @@
 
 use crate::cluster::forward::{MOVE_TIMEOUT, proxy_header};
 use crate::config::{ClientAddress, HealthCheck, RunConfig};
-use crate::faults;
-use crate::system::sockets::SocketTable;
 use quire_node_apps::health::{PROBE_INTERVAL, START_TIMEOUT};
 use quire_node_apps::probe::PROBE_TIMEOUT;
 use quire_node_core::faults::FaultCause;
+use quire_node_local::faults;
+use quire_node_local::sockets::SocketTable;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

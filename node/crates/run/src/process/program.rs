@@ -1,9 +1,9 @@
 //! Checks that an app's program can be executed.
 
 use super::hooks;
-use crate::faults::Remediable;
 use crate::system::access::{is_denied, user_name};
 use anyhow::bail;
+use quire_node_local::faults::Remediable;
 use quire_node_util::files::may_exist;
 use rustix::fs::Access;
 use std::ffi::OsStr;

@@ -4,7 +4,8 @@
 
 use super::marker;
 use crate::config::RunConfig;
-use crate::system::procfs::boot_id;
+use quire_node_local::note;
+use quire_node_local::procfs::boot_id;
 use quire_node_util::user_files;
 use std::cell::Cell;
 use std::io;

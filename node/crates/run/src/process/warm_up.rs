@@ -5,6 +5,7 @@
 
 use super::marker;
 use quire_node_apps::release::AppRelease;
+use quire_node_local::note;
 use std::path::{Path, PathBuf};
 
 const VERSION: u32 = 1;

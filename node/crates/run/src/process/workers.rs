@@ -14,6 +14,7 @@ use nix::errno::Errno;
 use nix::libc::SIGTERM;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork, setsid};
+use quire_node_local::note;
 use std::io::{self, ErrorKind, Read as _};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;

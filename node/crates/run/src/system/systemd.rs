@@ -9,7 +9,6 @@
 //! this command relays the app's notifications as its own, with their file descriptors. `MAINPID` is removed: this
 //! command must remain the process that is signalled, so that it can stop the node gracefully.
 
-use super::procfs::with_descendants;
 use crate::system::parent::PARENT_PID_VARIABLE;
 use anyhow::Context as _;
 use nix::cmsg_space;
@@ -19,6 +18,7 @@ use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, UnixAddr, UnixCredentials, recvmsg, sendmsg, setsockopt,
 };
 use nix::unistd::{close, geteuid};
+use quire_node_local::procfs::with_descendants;
 use std::ffi::{OsStr, OsString};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, IoSlice, IoSliceMut};

@@ -3,8 +3,8 @@
 use super::hop::{self, Caller};
 use super::reply::{self, AT_LIMIT};
 use super::socket::CONNECT_TIMEOUT;
-use crate::faults::{self, STALL_TIME};
 use quire_node_core::faults::FaultCause;
+use quire_node_local::faults::{self, STALL_TIME};
 use quire_node_util::limits::leaves_descriptors;
 use std::io::{self, Read as _, Write as _};
 use std::sync::Arc;

@@ -6,6 +6,7 @@ use super::http::{HttpSide, HttpTracker, MessageError, Traffic};
 use super::reply::{self, ProxyReply};
 use super::socket::{BUFFER_BYTES, read, reset, wait_failed};
 use crate::files::Files;
+use quire_node_local::note;
 use quire_node_util::lock::lock;
 use socket2::SockRef;
 use std::future::pending;

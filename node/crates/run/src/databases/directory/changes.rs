@@ -5,11 +5,12 @@
 
 use super::catalog::{Catalog, Layout};
 use super::{AppDirectory, Links};
-use crate::databases::IMPORT_TIMEOUT;
-use crate::databases::paths::IMPORT_SUFFIX;
 use crate::databases::source::{ImportSource, NOT_A_DATABASE};
+use crate::databases::{IMPORT_TIMEOUT, import};
 use anyhow::{Context as _, ensure};
 use quire_node_load::Stop;
+use quire_node_local::note;
+use quire_node_local::paths::IMPORT_SUFFIX;
 use quire_node_supervisor::ManagedDirectory;
 use quire_node_util::files::stat;
 use quire_node_util::header::has_sqlite_header;
@@ -76,7 +77,7 @@ impl AppDirectory {
         ImportSource::with(from, |source| {
             let (databases, name) =
                 (self.databases.with_claim(claim), catalog.write(|| self.add(&catalog, to))?);
-            databases.copy_into(source, from, &name, &Stop::after(IMPORT_TIMEOUT))?;
+            import::copy_into(&databases, source, from, &name, &Stop::after(IMPORT_TIMEOUT))?;
             let (kept, mut is_kept) = (kept_source(from, &name), false);
             let result = self.run_and_record(&catalog, links, paths, &mut || {
                 if !std::mem::replace(&mut is_kept, true) {

@@ -3,9 +3,10 @@
 use super::catalog::{Catalog, Layout};
 use super::{AppDirectory, database_name};
 use crate::databases::eject::Eject;
-use crate::databases::no_majority_to_eject;
-use crate::databases::paths::{AppPath, follow};
+use crate::databases::{eject, no_majority_to_eject};
 use anyhow::{Context as _, bail, ensure};
+use quire_node_local::note;
+use quire_node_local::paths::{AppPath, follow};
 use quire_node_util::escape::line;
 use quire_node_util::lock::lock;
 use std::collections::BTreeSet;
@@ -41,7 +42,7 @@ impl AppDirectory {
             }
             links.retain(|_, name| is_listed(name));
             layout.retain(|path, name| {
-                !self.databases.is_copy(&self.root.join(path), name, how).unwrap_or(false)
+                !eject::is_copy(&self.databases, &self.root.join(path), name, how).unwrap_or(false)
             });
             listed.extend(layout.keys().cloned());
             self.apply(&mut links, layout);
@@ -55,9 +56,11 @@ impl AppDirectory {
         let mut failures = 0;
         for relative in links.keys() {
             let path = self.root.join(relative);
-            if let Err(why) =
-                self.databases.eject(&path, Eject { is_listed: listed.contains(relative), ..how })
-            {
+            if let Err(why) = eject::eject_file(
+                &self.databases,
+                &path,
+                Eject { is_listed: listed.contains(relative), ..how },
+            ) {
                 ensure!(stop.reason().is_none(), "{}: {why:#}", path.display());
                 note!("{}: {why:#}", path.display());
                 failures += 1;

@@ -21,14 +21,16 @@ mod eject;
 mod startup;
 mod sync;
 
-use super::Databases;
-use super::paths::{LinkTarget, RecordedPath, eject_records, is_own_file, locate, sanitize};
 use super::source::{self, ImportSource};
 use crate::config::RunConfig;
-use crate::ignore::Ignored;
+use crate::databases::import;
 use anyhow::{Context as _, bail, ensure};
 use catalog::{Catalog, ChangeId, Layout};
 use quire_node_load::Stop;
+use quire_node_local::databases::Databases;
+use quire_node_local::ignore::Ignored;
+use quire_node_local::note;
+use quire_node_local::paths::{LinkTarget, RecordedPath, eject_records, is_own_file, locate, sanitize};
 use quire_node_supervisor::{DirectoryError, ManagedDirectory};
 use quire_node_util::{files, name, user_files};
 use std::io;
@@ -262,13 +264,13 @@ impl AppDirectory {
         ImportSource::with(file, |source| {
             let existing_name = catalog.name_at(self.relative(file))?;
             let own = existing_name.map_or_else(|| catalog.write(|| self.add(catalog, file)), Ok)?;
-            databases.copy_into(source, file, &own, stop)?;
+            import::copy_into(databases, source, file, &own, stop)?;
             let name = self.publish(catalog, file, || Ok(own.clone()))?;
             // Another machine has published this path first, perhaps with the same file.
             if name != own {
-                databases.copy_into(source, file, &name, stop)?;
+                import::copy_into(databases, source, file, &name, stop)?;
             }
-            databases.replace(source, file, &name, keeps_original)
+            import::replace(databases, source, file, &name, keeps_original)
         })
     }
 

@@ -2,12 +2,14 @@
 
 use super::catalog::{Catalog, Layout};
 use super::{AppDirectory, FileOrigin, database_name};
+use crate::databases::import;
 use crate::databases::import::roll_back;
-use crate::databases::paths::{AppPath, follow};
 use anyhow::{Context as _, ensure};
 use quire_node_engine::db::storage::creation::is_guarded;
 use quire_node_engine::db::storage::side_file::side_path;
 use quire_node_load::Stop;
+use quire_node_local::note;
+use quire_node_local::paths::{AppPath, follow};
 use quire_node_util::escape::line;
 use quire_node_util::files::{exists, may_exist};
 use quire_node_util::header::has_sqlite_header;
@@ -114,14 +116,14 @@ impl AppDirectory {
         database: &Path,
         stop: &Stop,
     ) -> anyhow::Result<Option<String>> {
-        let name = self.databases.resume(link, database, stop)?;
+        let name = import::resume(&self.databases, link, database, stop)?;
         if catalog.has(&name)? {
             // If the database was dropped, the app will create it again.
             if !exists(&side_path(database))?
                 && !is_guarded(database)
                 && !self.databases.exists_in_cluster(database)?
             {
-                self.databases.guard(database)?;
+                import::guard(&self.databases, database)?;
             }
             return Ok(Some(name));
         }

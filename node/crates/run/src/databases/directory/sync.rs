@@ -2,13 +2,14 @@
 
 use super::catalog::{Catalog, Layout};
 use super::{AppDirectory, Links, POLL_INTERVAL};
+use crate::databases::import;
 use crate::databases::import::link;
-use crate::faults;
-use crate::system::inode::identity;
 use anyhow::{Context as _, ensure};
 use quire_node_core::faults::FaultCause;
 use quire_node_engine::db::storage::creation::is_guarded;
 use quire_node_engine::db::storage::side_file::SideFile;
+use quire_node_local::inode::identity;
+use quire_node_local::{faults, note};
 use quire_node_supervisor::ManagedDirectory;
 use quire_node_util::files::may_exist;
 use quire_node_util::lock::lock;
@@ -240,7 +241,7 @@ impl AppDirectory {
             && is_uncreated(database)
             && !has_guard
         {
-            self.databases.guard(database)?;
+            import::guard(&self.databases, database)?;
         }
         Ok(())
     }

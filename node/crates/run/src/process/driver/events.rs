@@ -10,6 +10,7 @@ use nix::sys::signal::Signal;
 use quire_node_apps::machine::{AppEvent, AppExit, AppObservation};
 use quire_node_apps::{AppPhase, Ending, Whereabouts, printable};
 use quire_node_engine::runtime::clock::unix_millis;
+use quire_node_local::note;
 use quire_vfs::gate::proto::ClaimState;
 use std::process::ExitStatus;
 use tokio::time::Instant;

@@ -2,7 +2,6 @@
 
 use super::{Driver, TaskResult};
 use crate::cluster::listener;
-use crate::faults;
 use crate::process::child::RunningApp;
 use crate::process::probe::{self, HealthError};
 use quire_node_apps::AppPhase;
@@ -10,6 +9,7 @@ use quire_node_apps::health::ProbeVerdict;
 use quire_node_apps::machine::AppEvent;
 use quire_node_apps::probe::{AddressCheck, AppProbe, AppWaits, BlockingTransaction, HealthFailure};
 use quire_node_core::faults::{FaultCause, Severity};
+use quire_node_local::{faults, note};
 use std::time::Duration;
 use tokio::time::sleep;
 

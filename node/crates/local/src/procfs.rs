@@ -12,14 +12,16 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// Identifies the kernel's current boot.
-pub(crate) fn boot_id() -> anyhow::Result<String> {
+pub fn boot_id() -> anyhow::Result<String> {
     Ok(quire_node_util::process::boot_id().context("can't read the boot id")?.trim().to_owned())
 }
 
 /// A process that has a file open.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct FileUser {
+pub struct FileUser {
+    /// The process's id.
     pub pid: u32,
+    /// The program's name.
     pub name: String,
 }
 
@@ -29,19 +31,20 @@ impl fmt::Display for FileUser {
     }
 }
 
-pub(crate) fn process(pid: u32) -> FileUser {
+/// Describes a process.
+pub fn process(pid: u32) -> FileUser {
     let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     FileUser { pid, name: name.trim().to_owned() }
 }
 
 /// The descriptors of a process, as links to its files.
-pub(crate) fn descriptors(pid: u32) -> impl Iterator<Item = PathBuf> {
+pub fn descriptors(pid: u32) -> impl Iterator<Item = PathBuf> {
     let entries = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten();
     entries.filter_map(|entry| Some(entry.ok()?.path()))
 }
 
 /// Whether a live process doesn't let this one see its descriptors.
-pub(crate) fn hides_descriptors(pid: u32) -> bool {
+pub fn hides_descriptors(pid: u32) -> bool {
     let is_denied = std::fs::read_link(format!("/proc/{pid}/exe"))
         .is_err_and(|it| it.kind() == ErrorKind::PermissionDenied);
     // Only a zombie has no command line.
@@ -49,7 +52,7 @@ pub(crate) fn hides_descriptors(pid: u32) -> bool {
 }
 
 /// Whether two paths are the same file.
-pub(crate) fn is_same(one: &Metadata, other: &Metadata) -> bool {
+pub fn is_same(one: &Metadata, other: &Metadata) -> bool {
     (one.dev(), one.ino()) == (other.dev(), other.ino())
 }
 
@@ -57,13 +60,14 @@ fn has_open(pid: u32, file: &Metadata) -> bool {
     descriptors(pid).any(|found| std::fs::metadata(found).is_ok_and(|found| is_same(&found, file)))
 }
 
-pub(crate) fn all() -> impl Iterator<Item = u32> {
+/// The ids of all visible processes.
+pub fn all() -> impl Iterator<Item = u32> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten();
     entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok())
 }
 
 /// The processes that have a file open, except this process and any that also have `except` open.
-pub(crate) fn users(file: &Metadata, except: Option<&Metadata>) -> Vec<FileUser> {
+pub fn users(file: &Metadata, except: Option<&Metadata>) -> Vec<FileUser> {
     all()
         .filter(|&pid| pid != std::process::id() && has_open(pid, file))
         .filter(|&pid| except.is_none_or(|except| !has_open(pid, except)))
@@ -71,7 +75,8 @@ pub(crate) fn users(file: &Metadata, except: Option<&Metadata>) -> Vec<FileUser>
         .collect()
 }
 
-pub(crate) fn children(pid: u32) -> Vec<u32> {
+/// The children of all of a process's threads.
+pub fn children(pid: u32) -> Vec<u32> {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let children = threads.map(|thread| std::fs::read_to_string(thread.path().join("children")));
     let children = children.map(Result::unwrap_or_default).collect::<Vec<_>>();
@@ -79,7 +84,7 @@ pub(crate) fn children(pid: u32) -> Vec<u32> {
 }
 
 /// Processes and their descendants.
-pub(crate) fn with_descendants(of: &[u32]) -> Vec<u32> {
+pub fn with_descendants(of: &[u32]) -> Vec<u32> {
     let mut all = of.to_vec();
     let mut next = 0;
     while let Some(&parent) = all.get(next) {
@@ -90,12 +95,12 @@ pub(crate) fn with_descendants(of: &[u32]) -> Vec<u32> {
 }
 
 /// This process's descendants.
-pub(crate) fn descendants() -> Vec<u32> {
+pub fn descendants() -> Vec<u32> {
     with_descendants(&children(std::process::id()))
 }
 
 /// The deleted directories that this process's descendants work in. A node's doesn't matter.
-pub(crate) fn deleted_working_directories() -> Vec<PathBuf> {
+pub fn deleted_working_directories() -> Vec<PathBuf> {
     let deleted = |pid: u32| {
         let path = std::fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
         let path = OsStr::from_bytes(path.as_os_str().as_bytes().strip_suffix(b" (deleted)")?);
@@ -106,14 +111,15 @@ pub(crate) fn deleted_working_directories() -> Vec<PathBuf> {
 
 /// A descriptor that is open for writing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct WriteDescriptor {
+pub struct WriteDescriptor {
     /// Whether it has `O_APPEND`.
     pub appends: bool,
+    /// The position of its next write.
     pub offset: u64,
 }
 
 /// The descriptors through which this process's descendants can write a file.
-pub(crate) fn write_descriptors(file: &Metadata) -> Vec<WriteDescriptor> {
+pub fn write_descriptors(file: &Metadata) -> Vec<WriteDescriptor> {
     let read = |(pid, link): (u32, PathBuf)| {
         link.metadata().ok().filter(|found| is_same(found, file))?;
         let text =
@@ -128,7 +134,7 @@ pub(crate) fn write_descriptors(file: &Metadata) -> Vec<WriteDescriptor> {
 }
 
 /// The database files in `directory` that a process has open with at least the access in `mode`, such as `0o400` to read.
-pub(crate) fn databases(pid: u32, directory: &Path, mode: u32) -> BTreeSet<PathBuf> {
+pub fn databases(pid: u32, directory: &Path, mode: u32) -> BTreeSet<PathBuf> {
     let has_access = |link: &PathBuf| link.symlink_metadata().is_ok_and(|found| found.mode() & mode == mode);
     let files =
         descriptors(pid).filter(has_access).filter_map(|descriptor| std::fs::read_link(descriptor).ok());
@@ -139,13 +145,13 @@ pub(crate) fn databases(pid: u32, directory: &Path, mode: u32) -> BTreeSet<PathB
 }
 
 /// All processes of this program, and their descendants.
-pub(crate) fn managed() -> Vec<u32> {
+pub fn managed() -> Vec<u32> {
     let own = process(std::process::id()).name;
     with_descendants(&all().filter(|&pid| process(pid).name == own).collect::<Vec<_>>())
 }
 
 /// Finds a process that has a database in `directory` open, and doesn't descend from any `quire run`.
-pub(crate) fn foreign_process(directory: &Path) -> Option<(FileUser, PathBuf)> {
+pub fn foreign_process(directory: &Path) -> Option<(FileUser, PathBuf)> {
     let managed = managed();
     let mut others = all().filter(|pid| !managed.contains(pid));
     others.find_map(|pid| Some((process(pid), databases(pid, directory, 0).pop_first()?)))

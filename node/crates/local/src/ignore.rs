@@ -9,13 +9,14 @@ use glob::{MatchOptions, Pattern};
 use std::path::{Component, Path, PathBuf};
 
 /// Where version 0.3.0 kept a machine's index of `--files`, and what it had set aside.
-pub(crate) const STATE_DIRECTORY: &str = ".quire-files";
+pub const STATE_DIRECTORY: &str = ".quire-files";
 
+/// The parsed patterns.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Ignored(Vec<(Pattern, bool)>);
+pub struct Ignored(Vec<(Pattern, bool)>);
 
 /// Replaces the `./` at the start of a pattern with the working directory.
-pub(crate) fn anchored(pattern: &str) -> std::io::Result<String> {
+pub fn anchored(pattern: &str) -> std::io::Result<String> {
     match Path::new(pattern).starts_with(".") {
         true => Ok(format!("{}/{pattern}", Pattern::escape(&std::env::current_dir()?.to_string_lossy()))),
         false => Ok(pattern.to_owned()),
@@ -23,7 +24,8 @@ pub(crate) fn anchored(pattern: &str) -> std::io::Result<String> {
 }
 
 impl Ignored {
-    pub(crate) fn new(patterns: &[String]) -> anyhow::Result<Ignored> {
+    /// Parses the values of `--ignore`.
+    pub fn new(patterns: &[String]) -> anyhow::Result<Ignored> {
         let parse = |text: &String| {
             let text = anchored(text)?;
             let path = Path::new(&text);
@@ -39,14 +41,14 @@ impl Ignored {
     }
 
     /// Whether an absolute path matches a pattern, or is in a [`STATE_DIRECTORY`].
-    pub(crate) fn matches(&self, root: &Path, path: &Path) -> bool {
+    pub fn matches(&self, root: &Path, path: &Path) -> bool {
         let relative = path.strip_prefix(root).unwrap_or(path);
         relative.iter().any(|name| name == STATE_DIRECTORY) || self.matches_pattern(root, path)
     }
 
     /// Whether an absolute path matches a pattern. Unanchored patterns apply to the part below `root` only, so that
     /// `--ignore tmp` doesn't cover an app in `/tmp`.
-    pub(crate) fn matches_pattern(&self, root: &Path, path: &Path) -> bool {
+    pub fn matches_pattern(&self, root: &Path, path: &Path) -> bool {
         let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
         let relative = path.strip_prefix(root).unwrap_or(path);
         self.0.iter().any(|(pattern, is_anchored)| {

@@ -9,27 +9,29 @@ use std::path::Path;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
+/// A connection to the node's gate.
 #[derive(Debug)]
-pub(crate) struct GateChannel {
+pub struct GateChannel {
     stream: UnixStream,
     buffer: BytesMut,
 }
 
 impl GateChannel {
     /// Connects, and sends the first request.
-    pub(crate) async fn open(socket: &Path, request: &Request) -> io::Result<GateChannel> {
+    pub async fn open(socket: &Path, request: &Request) -> io::Result<GateChannel> {
         let stream = UnixStream::connect(SocketPath::new(socket)?.as_path()).await?;
         let mut channel = GateChannel { stream, buffer: BytesMut::new() };
         channel.send(request).await?;
         Ok(channel)
     }
 
-    pub(crate) async fn send(&mut self, request: &Request) -> io::Result<()> {
+    /// Sends a request.
+    pub async fn send(&mut self, request: &Request) -> io::Result<()> {
         self.stream.write_all(&request.encode()).await
     }
 
     /// The node's next message. Fails with an [`io::Error`] if the connection has ended. Cancel safe.
-    pub(crate) async fn receive(&mut self) -> anyhow::Result<Response> {
+    pub async fn receive(&mut self) -> anyhow::Result<Response> {
         loop {
             if let Some(prefix) = self.buffer.first_chunk::<4>() {
                 let len = message_length(*prefix, MAX_REPORT)?;

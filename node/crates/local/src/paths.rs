@@ -32,11 +32,11 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// The suffix of the app's file while it is imported.
-pub(crate) const IMPORT_SUFFIX: &str = ".quire-import";
+pub const IMPORT_SUFFIX: &str = ".quire-import";
 /// The suffix of an ejected file until it is complete.
-pub(super) const EJECT_SUFFIX: &str = ".quire-undo";
+pub const EJECT_SUFFIX: &str = ".quire-undo";
 /// Maximum number of links to follow, as links can form a cycle.
-pub(crate) const MAX_LINKS: usize = 40;
+pub const MAX_LINKS: usize = 40;
 /// How long to wait for another process that records a path.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay between attempts to get that lock.
@@ -44,7 +44,7 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Separates the database's name from the path's hash in a record's file name.
 const RECORD_INFIX: &str = ".used-by-";
 /// Follows the database's name in the file name of an eject's record, which links to the ejected file.
-pub(super) const EJECTED_INFIX: &str = ".ejected-";
+pub const EJECTED_INFIX: &str = ".ejected-";
 
 /// What is at an app's database path.
 #[allow(missing_docs, reason = "the variants describe their fields")]
@@ -85,13 +85,14 @@ pub fn follow(file: &Path) -> anyhow::Result<AppPath> {
 }
 
 /// Whether an error of [`follow`] leaves open what is at the path.
-pub(crate) fn is_unreadable(error: &anyhow::Error) -> bool {
+pub fn is_unreadable(error: &anyhow::Error) -> bool {
     error.downcast_ref().is_some_and(|error| !is_absent(error))
 }
 
 /// A path that has a name on this machine, according to a record.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct RecordedPath {
+pub struct RecordedPath {
+    /// The app's path.
     pub path: PathBuf,
     /// The record, if this user can't tell whether it is still valid.
     pub unverified: Option<PathBuf>,
@@ -99,7 +100,7 @@ pub(crate) struct RecordedPath {
 
 impl RecordedPath {
     /// The directory that a record links to, unless the record or the directory is absent.
-    pub(crate) fn directory(record: &Path) -> anyhow::Result<Option<RecordedPath>> {
+    pub fn directory(record: &Path) -> anyhow::Result<Option<RecordedPath>> {
         match record.canonicalize() {
             Ok(path) => Ok(Some(RecordedPath { path, unverified: None })),
             Err(error) if is_absent(&error) => Ok(None),
@@ -125,7 +126,7 @@ impl std::fmt::Display for RecordedPath {
 }
 
 /// A file's absolute path, with all links resolved except the last component.
-pub(crate) fn locate(file: &Path) -> Option<PathBuf> {
+pub fn locate(file: &Path) -> Option<PathBuf> {
     let file = std::path::absolute(file).ok()?;
     Some(file.parent()?.canonicalize().ok()?.join(file.file_name()?))
 }
@@ -139,12 +140,12 @@ pub fn replicated(file: &Path) -> Option<String> {
 }
 
 /// Whether this has the name of a file that an import or `--eject` creates beside the app's database file.
-pub(crate) fn is_own_file(file: &Path) -> bool {
+pub fn is_own_file(file: &Path) -> bool {
     database_of_own_file(file).is_some()
 }
 
 /// The path of the database that such a file would belong to.
-pub(crate) fn database_of_own_file(file: &Path) -> Option<PathBuf> {
+pub fn database_of_own_file(file: &Path) -> Option<PathBuf> {
     let name = file.file_name()?.to_string_lossy();
     let name = JOURNAL_SUFFIXES.iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);
     let name = name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
@@ -153,7 +154,7 @@ pub(crate) fn database_of_own_file(file: &Path) -> Option<PathBuf> {
 }
 
 /// The databases in `directory` that this machine has ever linked a file to.
-pub(super) fn recorded_names(directory: &Path, file: &Path) -> std::io::Result<Vec<String>> {
+pub fn recorded_names(directory: &Path, file: &Path) -> std::io::Result<Vec<String>> {
     let (suffix, mut names) = (record_suffix(file), Vec::new());
     for entry in directory.read_dir()? {
         let record = entry?.file_name();
@@ -165,7 +166,7 @@ pub(super) fn recorded_names(directory: &Path, file: &Path) -> std::io::Result<V
 }
 
 /// The records in `directory` of ejects at or below a path.
-pub(super) fn eject_records(directory: &Path, path: &Path) -> io::Result<Vec<PathBuf>> {
+pub fn eject_records(directory: &Path, path: &Path) -> io::Result<Vec<PathBuf>> {
     let mut records = Vec::new();
     for entry in directory.read_dir()? {
         let record = entry?.path();
@@ -186,13 +187,13 @@ fn short_hash(bytes: &[u8]) -> String {
 }
 
 /// Replaces the characters that a database name can't have.
-pub(crate) fn sanitize(text: &str) -> String {
+pub fn sanitize(text: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() || "_-.".contains(c) { c } else { '-' };
     text.chars().map(plain).collect()
 }
 
 /// The default database name: the file's name without its extension.
-pub(crate) fn name_of(file: &Path) -> anyhow::Result<String> {
+pub fn name_of(file: &Path) -> anyhow::Result<String> {
     let name = sanitize(&file.file_stem().unwrap_or_default().to_string_lossy());
     name::check(&name).context("name the database with --name")?;
     Ok(name)
@@ -200,9 +201,10 @@ pub(crate) fn name_of(file: &Path) -> anyhow::Result<String> {
 
 /// A replicated database that an app's file will link to.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct LinkTarget<'a> {
+pub struct LinkTarget<'a> {
     /// The directory of the node's databases.
     pub directory: &'a Path,
+    /// The database's name.
     pub name: &'a str,
     /// The app's file. The path of its parent directory is canonical.
     pub file: &'a Path,
@@ -212,7 +214,7 @@ pub(crate) struct LinkTarget<'a> {
 
 impl LinkTarget<'_> {
     /// Another path on this machine that links to the database, or else one that may.
-    pub(crate) fn other_linked_path(&self) -> io::Result<Option<RecordedPath>> {
+    pub fn other_linked_path(&self) -> io::Result<Option<RecordedPath>> {
         let (records, mut unverified) = (self.records()?, None);
         let verified = |path| RecordedPath { path, unverified: None };
         if records.is_empty() {
@@ -256,7 +258,7 @@ impl LinkTarget<'_> {
     }
 
     /// Whether this app has used the database on this machine, or this user has from a path that it can still check.
-    pub(crate) fn has_used(&self) -> io::Result<bool> {
+    pub fn has_used(&self) -> io::Result<bool> {
         let is_own = |record: &PathBuf| {
             record.symlink_metadata().is_ok_and(|found| found.uid() == geteuid().as_raw())
                 && stat(record).is_ok()
@@ -290,7 +292,8 @@ impl LinkTarget<'_> {
         Ok(link.filter(|link| link != self.file))
     }
 
-    pub(crate) fn database(&self) -> PathBuf {
+    /// The database's file.
+    pub fn database(&self) -> PathBuf {
         self.directory.join(format!("{}.db", self.name))
     }
 
@@ -310,7 +313,7 @@ impl LinkTarget<'_> {
     }
 
     /// Fails if another app on this machine uses the database, or may. Returns a path that only deserves a warning.
-    pub(crate) fn check_not_shared(&self) -> anyhow::Result<Option<RecordedPath>> {
+    pub fn check_not_shared(&self) -> anyhow::Result<Option<RecordedPath>> {
         let Some(other) = self.other_linked_path()? else { return Ok(None) };
         if self.is_in_other_release(&other.path) {
             return Ok(None);
@@ -333,7 +336,7 @@ impl LinkTarget<'_> {
     }
 
     /// Warns that the file shares its database with another path, although no `--name` asks for that.
-    pub(crate) fn warn_of(&self, other: &RecordedPath) {
+    pub fn warn_of(&self, other: &RecordedPath) {
         note!(
             "{} links to the database {name}, as {other} does. To give this app its own database, remove this link, and \
              use --name. To share it on purpose, add --name {name}",
@@ -344,7 +347,7 @@ impl LinkTarget<'_> {
 
     /// Records that the file links to the database. The returned lock keeps other `quire run` processes from doing the
     /// same, so that two apps that start at the same time don't both find the name free.
-    pub(crate) fn reserve(&self, may_share: bool) -> anyhow::Result<Option<Flock<File>>> {
+    pub fn reserve(&self, may_share: bool) -> anyhow::Result<Option<Flock<File>>> {
         let lock = self.lock();
         if !may_share && let Some(other) = self.check_not_shared()? {
             self.warn_of(&other);
@@ -376,14 +379,14 @@ impl LinkTarget<'_> {
     /// Records that the file links to the database, and returns whether the record is new. If the record can't be
     /// written, the app runs anyway.
     #[expect(clippy::disallowed_methods, reason = "Quire's own file")]
-    pub(crate) fn record(&self) -> bool {
+    pub fn record(&self) -> bool {
         self.record_app();
         symlink(self.file, self.directory.join(format!(".{}{}", self.name, record_suffix(self.file)))).is_ok()
     }
 
     /// Records that the app has used the database. Without the record, another of its commands may need `--name`.
     #[expect(clippy::disallowed_methods, reason = "Quire's own file")]
-    pub(crate) fn record_app(&self) {
+    pub fn record_app(&self) {
         let _ = self.app_record().zip(self.app).map(|(record, app)| symlink(app, record));
     }
 }

@@ -22,9 +22,9 @@ const MAX_REMEDY_BYTES: usize = 1400;
 /// A shorter wait is ordinary.
 const WARN_AFTER: Duration = Duration::from_secs(2);
 /// How long clients may wait before that counts as a failure, like a stalled commit.
-pub(crate) const STALL_TIME: Duration = Duration::from_secs(5);
+pub const STALL_TIME: Duration = Duration::from_secs(5);
 /// The remedy if none is known.
-pub(crate) const SEE_OUTPUT: &str = "See the output of its `quire run` there";
+pub const SEE_OUTPUT: &str = "See the output of its `quire run` there";
 
 static FAULTS: Mutex<BTreeMap<u64, AppFault>> = Mutex::new(BTreeMap::new());
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
@@ -32,7 +32,7 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 /// Keeps a fault in the list, until it is dropped.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct RaisedFault(u64);
+pub struct RaisedFault(u64);
 
 impl Drop for RaisedFault {
     fn drop(&mut self) {
@@ -43,20 +43,22 @@ impl Drop for RaisedFault {
 /// An error whose remedy the status can show apart from its problem.
 #[derive(Debug, thiserror::Error)]
 #[error("{problem}. {remedy}")]
-pub(crate) struct Remediable {
+pub struct Remediable {
+    /// What is wrong.
     pub problem: String,
+    /// What to do.
     pub remedy: String,
 }
 
 impl Remediable {
     /// The remedy, unless a report would truncate it. Part of a command may do something else than the whole.
-    pub(crate) fn reported_remedy(&self) -> &str {
+    pub fn reported_remedy(&self) -> &str {
         if self.remedy.len() < MAX_REMEDY_BYTES { &self.remedy } else { SEE_OUTPUT }
     }
 }
 
 /// An error's problem with its context, and its remedy if it is [`Remediable`].
-pub(crate) fn explain(error: &anyhow::Error) -> (String, Option<String>) {
+pub fn explain(error: &anyhow::Error) -> (String, Option<String>) {
     let (mut problems, mut remedy) = (Vec::new(), None);
     for link in error.chain() {
         match link.downcast_ref::<Remediable>() {
@@ -71,24 +73,24 @@ pub(crate) fn explain(error: &anyhow::Error) -> (String, Option<String>) {
 }
 
 /// The exit of a command that ends with this error.
-pub(crate) fn exit_of(error: &anyhow::Error) -> ExitRecord {
+pub fn exit_of(error: &anyhow::Error) -> ExitRecord {
     let (reason, remedy) = explain(error);
     ExitRecord { remedy, ..ExitRecord::failure(unix_millis(), reason) }
 }
 
 /// Lists a fault. `problem` says what is wrong, and `remedy` what to do.
-pub(crate) fn raise(cause: FaultCause, problem: &str, remedy: &str) -> RaisedFault {
+pub fn raise(cause: FaultCause, problem: &str, remedy: &str) -> RaisedFault {
     raise_at(cause.severity(), cause, problem, remedy)
 }
 
 /// Lists an error as a fault.
-pub(crate) fn raise_error(cause: FaultCause, error: &anyhow::Error) -> RaisedFault {
+pub fn raise_error(cause: FaultCause, error: &anyhow::Error) -> RaisedFault {
     let (problem, remedy) = explain(error);
     raise(cause, &problem, remedy.as_deref().unwrap_or(SEE_OUTPUT))
 }
 
 /// Lists a fault with another level than that of its cause.
-pub(crate) fn raise_at(level: Severity, cause: FaultCause, problem: &str, remedy: &str) -> RaisedFault {
+pub fn raise_at(level: Severity, cause: FaultCause, problem: &str, remedy: &str) -> RaisedFault {
     let id = NEXT_ID.fetch_add(1, Relaxed);
     let (problem, remedy) = (truncate(problem, MAX_PROBLEM_BYTES), truncate(remedy, MAX_REMEDY_BYTES));
     lock(&FAULTS).insert(id, AppFault { cause, level, problem, remedy: Some(remedy) });
@@ -96,7 +98,7 @@ pub(crate) fn raise_at(level: Severity, cause: FaultCause, problem: &str, remedy
 }
 
 /// Awaits `work`. While that takes long, lists a fault: first as a warning, and fully once `limit` has passed.
-pub(crate) async fn while_waiting<T>(
+pub async fn while_waiting<T>(
     cause: FaultCause,
     problem: &str,
     remedy: &str,
@@ -118,7 +120,7 @@ pub(crate) async fn while_waiting<T>(
 }
 
 /// The worst fault of each cause; of equal ones, the oldest.
-pub(crate) fn current() -> Vec<AppFault> {
+pub fn current() -> Vec<AppFault> {
     let (faults, mut causes) = (lock(&FAULTS), BTreeSet::new());
     let mut all = Vec::from_iter(faults.values());
     all.sort_by_key(|fault| Reverse(fault.level));

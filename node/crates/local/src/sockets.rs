@@ -13,28 +13,32 @@ const LISTEN: &str = "0A";
 /// A kernel without IPv6 lacks the second.
 const TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 
+/// A listener, or one end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TcpSocket {
+pub struct TcpSocket {
+    /// Its own address.
     pub local: SocketAddr,
     /// `None` for a listener.
     remote: Option<SocketAddr>,
     /// The user that has created it.
     pub uid: u32,
+    /// Identifies it among the descriptors of processes.
     pub inode: u64,
 }
 
 impl TcpSocket {
     /// The visible processes that have it open.
-    pub(crate) fn processes(&self) -> Vec<u32> {
+    pub fn processes(&self) -> Vec<u32> {
         procfs::all().filter(|pid| inodes(&[*pid]).contains(&self.inode)).collect()
     }
 }
 
 /// The sockets at one moment.
-pub(crate) struct SocketTable(Vec<TcpSocket>);
+pub struct SocketTable(Vec<TcpSocket>);
 
 impl SocketTable {
-    pub(crate) fn read() -> SocketTable {
+    /// Reads all sockets.
+    pub fn read() -> SocketTable {
         let mut sockets = Vec::new();
         for table in TABLES.iter().flat_map(std::fs::read_to_string) {
             sockets.extend(table.lines().filter_map(parse_socket));
@@ -43,7 +47,7 @@ impl SocketTable {
     }
 
     /// Reads only the listeners, which precede the many connections of a busy machine.
-    pub(crate) fn read_listeners() -> SocketTable {
+    pub fn read_listeners() -> SocketTable {
         let mut sockets = Vec::new();
         for table in TABLES.iter().flat_map(File::open) {
             let lines = BufReader::new(table).lines().map_while(Result::ok);
@@ -58,7 +62,7 @@ impl SocketTable {
     }
 
     /// The listeners at an address, or else those on all addresses of its family with its port.
-    pub(crate) fn bound_to(&self, address: SocketAddr) -> Vec<TcpSocket> {
+    pub fn bound_to(&self, address: SocketAddr) -> Vec<TcpSocket> {
         let exact = self.listening_at(address.ip(), address.port());
         match address {
             _ if !exact.is_empty() || !is_local(address) => exact,
@@ -68,7 +72,7 @@ impl SocketTable {
     }
 
     /// The same, or else the listeners on all IPv6 addresses. The table doesn't say whether those accept IPv4.
-    pub(crate) fn receivers(&self, address: SocketAddr) -> Vec<TcpSocket> {
+    pub fn receivers(&self, address: SocketAddr) -> Vec<TcpSocket> {
         let bound = self.bound_to(address);
         if bound.is_empty() && is_local(address) {
             return self.listening_at(Ipv6Addr::UNSPECIFIED, address.port());
@@ -77,13 +81,13 @@ impl SocketTable {
     }
 
     /// The addresses at which the sockets with these inodes listen.
-    pub(crate) fn listeners(&self, inodes: &BTreeSet<u64>) -> Vec<SocketAddr> {
+    pub fn listeners(&self, inodes: &BTreeSet<u64>) -> Vec<SocketAddr> {
         let listeners = self.0.iter().filter(|socket| socket.remote.is_none());
         listeners.filter(|socket| inodes.contains(&socket.inode)).map(|socket| socket.local).collect()
     }
 
     /// The servers on this machine that the sockets with these inodes are connected to, unless they are among them.
-    pub(crate) fn local_servers(&self, inodes: &BTreeSet<u64>) -> BTreeSet<SocketAddr> {
+    pub fn local_servers(&self, inodes: &BTreeSet<u64>) -> BTreeSet<SocketAddr> {
         let is_foreign_listener = |it: &&TcpSocket| it.remote.is_none() && !inodes.contains(&it.inode);
         let listeners = Vec::from_iter(self.0.iter().filter(is_foreign_listener));
         let mut servers = BTreeSet::new();
@@ -99,23 +103,23 @@ impl SocketTable {
 }
 
 /// Only this machine's addresses can be bound.
-pub(crate) fn is_local(address: SocketAddr) -> bool {
+pub fn is_local(address: SocketAddr) -> bool {
     UdpSocket::bind((address.ip(), 0)).is_ok()
 }
 
 /// Whether a socket that is bound to `bound` gets the connections to an address of this machine.
-pub(crate) fn accepts(bound: SocketAddr, address: SocketAddr) -> bool {
+pub fn accepts(bound: SocketAddr, address: SocketAddr) -> bool {
     bound.port() == address.port() && (bound.ip() == address.ip() || bound.ip().is_unspecified())
 }
 
 /// The inodes of the sockets that these processes have open.
-pub(crate) fn inodes(processes: &[u32]) -> BTreeSet<u64> {
+pub fn inodes(processes: &[u32]) -> BTreeSet<u64> {
     let descriptors = processes.iter().flat_map(|pid| procfs::descriptors(*pid));
     descriptors.filter_map(|descriptor| inode_of(&descriptor)).collect()
 }
 
 /// The inode of the socket that a link in `/proc/PID/fd` stands for.
-pub(crate) fn inode_of(descriptor: &Path) -> Option<u64> {
+pub fn inode_of(descriptor: &Path) -> Option<u64> {
     let target = std::fs::read_link(descriptor).ok()?;
     target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
 }
