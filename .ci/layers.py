@@ -10,7 +10,7 @@ from pathlib import Path
 
 # For each directory, its modules from the top down.
 LAYERS = {
-    "run/src": "init volume preflight process cluster files databases config system",
+    "run/src": "init volume preflight process cluster unreplicated databases config system",
     "server/src": "recover start api dispatch events webhook health backup feed sql",
     "engine/src": "startup tasks witness uploader gate maintenance cluster node transfer config db runtime",
     "engine/src/cluster": "serve vote_lending lifecycle announce membership handover fitness clocks discovery "

@@ -4,7 +4,7 @@ use super::{configure, confirm, display, time};
 use crate::args::ExtractArgs;
 use anyhow::{Context as _, bail};
 use quire_node_apps::printable;
-use quire_node_run::extract::{Extracted, Extraction};
+use quire_node_files::extract::{Extracted, Extraction};
 use quire_node_util::user_files::check_self_contained;
 use std::process::ExitCode;
 

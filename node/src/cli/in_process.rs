@@ -19,7 +19,7 @@ pub fn run(flags: &[String], shutdown: impl Future) -> anyhow::Result<()> {
     ensure!(config.auth.is_none() && config.https.is_none(), "users and HTTPS need a node process");
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(async {
-        let http = Http { auth: None, tls: None, converter: quire_node_run::sqlar::CONVERTER };
+        let http = Http { auth: None, tls: None };
         let server = start::start(config, http).await?;
         let result = tokio::select! {
             error = server.failed() => Err(error.into()),

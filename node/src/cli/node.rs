@@ -109,7 +109,7 @@ pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
     let code = raft.block_on(async {
         // Without a terminal, SIGHUP asks for a reload, even if there is nothing to reload.
         let _hangup = std::fs::File::open("/dev/tty").is_err().then(|| signal(SignalKind::hangup())).transpose()?;
-        let server = start::start(config, Http { auth, tls, converter: quire_node_run::sqlar::CONVERTER }).await?;
+        let server = start::start(config, Http { auth, tls }).await?;
         let node = server.node();
         save_address(node.config())?;
         if let Err(error) = local_node::publish(node.config()) {

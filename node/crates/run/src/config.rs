@@ -3,6 +3,7 @@
 use clap::{ArgGroup, Args, ValueEnum};
 pub use ipnet::IpNet;
 use quire_node_engine::config::args::parse_listen_addr;
+use quire_node_files::FilesConfig;
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -206,6 +207,11 @@ fn parse_route(text: &str) -> Result<ProxyRoute, &'static str> {
 }
 
 impl RunConfig {
+    pub(crate) fn files_config(&self) -> FilesConfig<'_> {
+        let (files, ignore, db) = (&self.files, &self.ignore, &self.db);
+        FilesConfig { files, ignore, db, dir: self.dir.as_deref(), archive: self.archive.as_ref() }
+    }
+
     /// Checks what clap's rules can't express.
     pub fn check(&self) -> anyhow::Result<()> {
         let has_headers = self.client_address == ClientAddress::Headers;

@@ -9,7 +9,7 @@
 //! | `preflight` | the checks that precede everything else |
 //! | `process` | the app's process: its start, restarts and end |
 //! | `cluster` | its place in the cluster: the node, the claim, reports and the proxy |
-//! | `files` | its files |
+//! | `unreplicated` | reports the files that the app changes on this machine only |
 //! | `databases` | its databases: import, eject and `--dir` |
 //! | `config` | the settings |
 //! | `system` | the extension's file, the C library, signals and systemd |
@@ -18,16 +18,15 @@
 mod cluster;
 mod config;
 mod databases;
-mod files;
 pub mod init;
 pub mod preflight;
 mod process;
 pub mod system;
+mod unreplicated;
 mod volume;
 
 pub use cluster::report::app_startup;
 pub use config::{ClientAddress, HealthCheck, IpNet, ProxyRoute, RunConfig};
-pub use files::{extract, sqlar};
 pub use process::deployment::working_directory;
 pub use process::state::exit_code;
 pub use process::workers::WorkerCommand;

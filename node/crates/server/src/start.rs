@@ -5,7 +5,6 @@ use crate::api;
 use crate::api::auth::Auth;
 use crate::api::middleware::{Middleware, Port};
 use crate::api::server::Tls;
-use crate::backup::convert::BackupConverter;
 use crate::dispatch::PeerHandler;
 use crate::events::{self, EventStore};
 use crate::feed;
@@ -124,8 +123,6 @@ pub struct Http {
     pub auth: Option<Arc<Auth>>,
     /// The certificate; `None` serves plain HTTP.
     pub tls: Option<Arc<Tls>>,
-    /// The conversion for backups of an app's files.
-    pub converter: BackupConverter,
 }
 
 /// A node that runs on the real Raft, and serves HTTP.
@@ -199,7 +196,7 @@ fn serve_http(
     events: Arc<EventStore>,
     http: Http,
 ) -> Result<watch::Sender<bool>, NodeError> {
-    let Http { auth, tls, converter } = http;
+    let Http { auth, tls } = http;
     let address = node.config().http_addr;
     let api = listen("--http-addr", address)?;
     let monitor = node.config().monitor_addr.map(|address| listen("--monitor-addr", address)).transpose()?;
@@ -217,15 +214,8 @@ fn serve_http(
     let (latest, evaluations) = watch::channel(None);
     runtime.spawn(health::monitor::run(node.clone(), latest, closed.clone()));
     runtime.spawn(events::run(node.clone(), events.clone(), evaluations.clone()));
-    let middleware = Arc::new(Middleware::new(
-        node.clone(),
-        sql.clone(),
-        feeds,
-        evaluations,
-        events,
-        auth.clone(),
-        converter,
-    ));
+    let middleware =
+        Arc::new(Middleware::new(node.clone(), sql.clone(), feeds, evaluations, events, auth.clone()));
     if let Some(monitor) = monitor {
         runtime.spawn(api::server::serve(
             monitor,

@@ -19,12 +19,12 @@ use super::node_process::{NodeProcess, WAIT_NOTICE_DELAY};
 use super::{identity, report};
 use crate::config::RunConfig;
 use crate::databases::{directory, source};
-use crate::files::imports;
 use quire_node_apps::data::{DataKind, PendingImport};
 use quire_node_apps::{NodeSummary, RunReport};
 use quire_node_engine::config::Config;
 use quire_node_engine::node::access::Access;
 use quire_node_engine::node::pending_imports::ImportAnnouncement;
+use quire_node_files::imports;
 use quire_node_local::{note, paths};
 use quire_node_util::files::may_exist;
 use quire_node_util::lock::lock;
@@ -106,7 +106,7 @@ impl FirstStart {
         }
         let has_databases =
             args.db.iter().any(|file| source::has_data(file)) || directory::has_data(args, &config.data_dir)?;
-        let has_files = imports::has_files(args, &config.data_dir)?;
+        let has_files = imports::has_files(args.files_config(), &config.data_dir)?;
         for (kind, is_here) in [(DataKind::Databases, has_databases), (DataKind::Files, has_files)] {
             if is_here {
                 let import = PendingImport::new(&self.question.app, kind);

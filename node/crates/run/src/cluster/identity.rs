@@ -8,10 +8,10 @@
 
 use super::report;
 use crate::config::RunConfig;
-use crate::files;
 use crate::system::systemd;
 use anyhow::{bail, ensure};
 use quire_node_apps::{NameCheck, RunReport, printable};
+use quire_node_files as files;
 use quire_node_local::paths::{self, RecordedPath, sanitize};
 use quire_node_util::name::CATALOG_SUFFIX;
 use quire_node_util::text::hex;

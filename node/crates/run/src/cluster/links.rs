@@ -5,15 +5,15 @@
 use super::first_start::FirstStart;
 use super::{identity, report};
 use crate::config::RunConfig;
-use crate::databases::directory::AppDirectory;
+use crate::databases::directory::{AppDirectory, FileOrigin};
 use crate::databases::link_monitor::LinkMonitor;
 use crate::databases::{IMPORT_TIMEOUT, ImportConflict, import};
-use crate::files::RETRY_BACKOFF;
-use crate::files::imports::ImportGuard;
 use anyhow::Context as _;
 use quire_node_apps::data::DataKind;
 use quire_node_apps::{Ending, RunReport, printable};
 use quire_node_core::faults::FaultCause;
+use quire_node_files::RETRY_BACKOFF;
+use quire_node_files::imports::ImportGuard;
 use quire_node_load::Stop;
 use quire_node_local::databases::Databases;
 use quire_node_local::{faults, note};
@@ -54,7 +54,7 @@ impl AppLinks {
                 AppDirectory::new(root, &args, &data_dir).with_context(|| root.display().to_string())
             };
             let directory = args.dir.as_ref().map(open).transpose()?.map(Arc::new);
-            let guard = ImportGuard::new(&args, &run.app, &data_dir)?;
+            let guard = ImportGuard::new(args.files_config(), &run.app, &data_dir)?;
             let mut obstacle = guard.obstacle()?;
             let has_reserved = may_import && guard.reserve()?;
             if !has_reserved {
@@ -110,7 +110,7 @@ impl AppLinks {
         if self.is_linked() {
             return Ok(());
         }
-        let guard = ImportGuard::new(args, &self.run.app, &self.data_dir)?;
+        let guard = ImportGuard::new(args.files_config(), &self.run.app, &self.data_dir)?;
         guard.obstacle()?.map_or(Ok(()), |why| Err(anyhow::Error::msg(why)))?;
         let databases = Databases::new(&self.data_dir)?;
         for file in &args.db {
@@ -156,5 +156,15 @@ impl AppLinks {
         run.record_exit(faults::exit_of(error));
         let socket = self.data_dir.join("db").join(SOCKET);
         let _ = timeout(report::FINISH_TIMEOUT, report::ask(&socket, &run)).await;
+    }
+}
+
+impl FileOrigin for ImportGuard<'_> {
+    fn is_replicated(&self, path: &Path) -> anyhow::Result<bool> {
+        ImportGuard::is_replicated(self, path)
+    }
+
+    fn is_copy(&self, path: &Path) -> anyhow::Result<bool> {
+        ImportGuard::is_copy(self, path)
     }
 }

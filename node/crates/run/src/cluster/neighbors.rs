@@ -4,8 +4,8 @@
 use super::report::SummaryReceiver;
 use super::{identity, strays};
 use crate::config::RunConfig;
-use crate::files::file_clock;
 use quire_node_apps::{NeighborApp, printable, uses_database};
+use quire_node_files::file_clock;
 use quire_node_local::note;
 use quire_node_local::paths::locate;
 use std::collections::BTreeSet;

@@ -3,9 +3,9 @@
 //! the files of programs that don't run under `quire run`.
 
 use super::heartbeat::{HeartbeatState, Heartbeats};
-use crate::files::Files;
 use quire_node_apps::heartbeat::{AppHeartbeat, PrimaryState};
 use quire_node_core::faults::{FaultCause, Severity};
+use quire_node_files::Files;
 use quire_node_local::faults::{self, Remediable};
 use quire_node_local::note;
 use std::convert::Infallible;

@@ -1,7 +1,7 @@
 //! Samples the app's processes: their open files, their sockets and their users.
 
-use crate::files::unreplicated::open_for_writing;
 use crate::process::hooks::is_runtime;
+use crate::unreplicated::open_for_writing;
 use nix::unistd::{Gid, Group, geteuid};
 use quire_node_local::procfs;
 use quire_node_local::sockets::{self, SocketTable};

@@ -4,9 +4,7 @@
 //! has only opened it for writing, which inotify reports. Elsewhere, only the samples tell what the app has used.
 
 use super::processes::ProcessSamples;
-use crate::files::unreplicated::{
-    CODE_DIRECTORIES, FileTime, file_clock, is_quire_directory, is_written_since,
-};
+use crate::unreplicated::{CODE_DIRECTORIES, FileTime, file_clock, is_quire_directory, is_written_since};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 use nix::unistd::geteuid;
 use quire_node_local::paths::is_own_file;

@@ -15,8 +15,8 @@ use crate::cluster::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF, WAI
 use crate::cluster::report::Reporting;
 use crate::config::RunConfig;
 use crate::databases::directory::AppDirectory;
-use crate::files::{self, unreplicated::FileMonitor};
 use crate::system::systemd::Relay;
+use crate::unreplicated::FileMonitor;
 use anyhow::{Context as _, anyhow, bail};
 use nix::sys::signal::Signal;
 use quire_node_apps::heartbeat::{AppHeartbeat, AppPaths, PrimaryState};
@@ -24,6 +24,7 @@ use quire_node_apps::release::StartOrigin;
 use quire_node_apps::{AppPhase, Ending, ExitRecord, RunReport, Whereabouts, printable};
 use quire_node_engine::config::Config;
 use quire_node_engine::runtime::clock::unix_millis;
+use quire_node_files as files;
 use quire_node_local::{ignore, note};
 use quire_vfs::gate::proto::MAX_REPORT;
 use quire_vfs::shim::vfs::SOCKET;

@@ -25,7 +25,6 @@ use super::common::{self, Api, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::sink::{self, BodySink};
 use crate::backup::MAY_MISMATCH;
-use crate::backup::convert::{HeaderBytes, NOT_CONVERTED};
 use crate::backup::dump::{self, DumpError};
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
@@ -42,6 +41,7 @@ use quire_node_engine::db::database::Database;
 use quire_node_engine::db::database::view::{ExportError, View};
 use quire_node_engine::db::sql;
 use quire_node_engine::node::leader;
+use quire_node_files::sqlar::{self, HeaderBytes, NOT_CONVERTED};
 use quire_node_load::Stop;
 use quire_node_load::indexes::reordered_by_vacuum;
 use quire_node_util::extensions::{self, with_hint};
@@ -409,7 +409,7 @@ fn open(
             }
         },
     };
-    if !options.raw && header_of(&source, options).is_some_and(|header| (api.converter.applies_to)(&header)) {
+    if !options.raw && header_of(&source, options).is_some_and(|header| sqlar::applies_to(&header)) {
         match convert(api, &source, origin.bytes(), options, stop) {
             Ok((dir, file, size)) => {
                 put("x-quire-size", &size.to_string());
@@ -478,7 +478,7 @@ fn convert(
     let mut out = BufWriter::new(File::create_new(&path)?);
     write(source, options, &mut out)?;
     let file = out.into_inner().map_err(io::Error::from)?;
-    (api.converter.convert)(&path, &check)?;
+    sqlar::convert(&path, &check).map_err(|why| io::Error::other(format!("{why:#}")))?;
     let size = file.metadata()?.len();
     Ok((dir, file, size))
 }

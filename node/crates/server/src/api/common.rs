@@ -13,7 +13,6 @@ use super::auth::Auth;
 use super::backup_set::BackupSets;
 use super::refused::Refused;
 use super::upload::LoadPermit;
-use crate::backup::convert::BackupConverter;
 use crate::events::EventStore;
 use crate::feed::store::Feeds;
 use crate::health::monitor::Evaluations;
@@ -49,7 +48,6 @@ pub(super) struct Api {
     pub(super) events: Arc<EventStore>,
     pub(super) auth: Option<Arc<Auth>>,
     pub(super) staging: PathBuf,
-    pub(super) converter: BackupConverter,
     pub(super) backup_sets: BackupSets,
     backups: Arc<Semaphore>,
     loads: Arc<Semaphore>,
@@ -65,7 +63,6 @@ impl Api {
         evaluations: Evaluations,
         events: Arc<EventStore>,
         auth: Option<Arc<Auth>>,
-        converter: BackupConverter,
     ) -> Api {
         let staging = crate::backup::load::reset_staging_dir(&node.config().data_dir).unwrap_or_else(|why| {
             // Requests that need the directory will fail with their own error.
@@ -74,7 +71,7 @@ impl Api {
         });
         let (backups, loads) = (Arc::new(Semaphore::new(MAX_BACKUPS)), Arc::new(Semaphore::new(MAX_LOADS)));
         let backup_sets = BackupSets::default();
-        Api { node, sql, feeds, evaluations, events, auth, staging, converter, backup_sets, backups, loads }
+        Api { node, sql, feeds, evaluations, events, auth, staging, backup_sets, backups, loads }
     }
 
     pub(super) async fn historical_view(

@@ -11,7 +11,6 @@
 use super::common::{self, Api, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::{Params, backup, body, sink};
-use crate::backup::convert::{FileEntry, StoredFiles};
 use crate::sql::connect::open_reader;
 use axum::body::Body;
 use axum::extract::State;
@@ -20,6 +19,7 @@ use axum::response::IntoResponse as _;
 use nix::libc::{S_IFDIR, S_IFMT, S_IFREG};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
 use quire_node_archive::history::point_in_time::rfc3339;
+use quire_node_files::browse::{FileEntry, StoredFiles};
 use quire_node_util::name::{self, FILES_SUFFIX};
 use serde_json::{Value, json};
 use std::io;
@@ -37,7 +37,7 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'
 
 /// A read transaction on an app's files. It counts against the limit for backups.
 struct OpenFiles {
-    files: Box<dyn StoredFiles>,
+    files: StoredFiles,
     /// The `index` and `time` of a historical state.
     at: Value,
     _permit: OwnedSemaphorePermit,
@@ -47,14 +47,17 @@ async fn open(api: &Arc<Api>, params: &Params) -> Result<OpenFiles, Refused> {
     let app = params.get("app").ok_or("app=NAME is missing: name the app")?;
     let name = format!("{app}{FILES_SUFFIX}");
     name::check(&name).map_err(|why| why.to_string())?;
-    let (_permit, open) = (api.backup_permit()?, api.converter.open);
+    let _permit = api.backup_permit()?;
     let (at, opening) = if params.get("at").is_some() {
         let view = api.historical_view(&name, common::point_in_time(params, "at")?).await?;
         let at = json!({ "index": view.index, "time": rfc3339(view.time) });
-        (at, spawn_blocking(move || open(view.connect().map_err(io::Error::other)?)))
+        (at, spawn_blocking(move || StoredFiles::open(view.connect().map_err(io::Error::other)?)))
     } else {
         let database = backup::open_current(api, &name, params.flag("noleader")).await?;
-        (Value::Null, spawn_blocking(move || open(open_reader(&database).map_err(io::Error::other)?)))
+        (
+            Value::Null,
+            spawn_blocking(move || StoredFiles::open(open_reader(&database).map_err(io::Error::other)?)),
+        )
     };
     let files = opening.await?.map_err(refused)?;
     let files = files.ok_or_else(|| Refused(StatusCode::NOT_FOUND, format!("{name} has no files")))?;

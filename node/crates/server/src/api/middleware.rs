@@ -12,7 +12,6 @@ use super::common::Api;
 use super::credentials::Credentials;
 use super::grant::{Grant, Revoked};
 use super::{RQLITE_VERSION, counts, error, monitor, origin, token};
-use crate::backup::convert::BackupConverter;
 use crate::events::EventStore;
 use crate::feed::store::Feeds;
 use crate::health::monitor::Evaluations;
@@ -66,12 +65,11 @@ impl Middleware {
         evaluations: Evaluations,
         events: Arc<EventStore>,
         auth: Option<Arc<Auth>>,
-        converter: BackupConverter,
     ) -> Middleware {
         // Over TLS, a browser only uses names in the certificate.
         let is_rebinding_safe = auth.is_some() || node.config().https.is_some();
         let hostname = quire_node_engine::config::host_name().map(|name| name.to_ascii_lowercase());
-        let api = Arc::new(Api::new(node, sql, feeds, evaluations, events, auth, converter));
+        let api = Arc::new(Api::new(node, sql, feeds, evaluations, events, auth));
         let routes = TowerToHyperService::new(super::routes(api.clone()));
         Middleware { api, is_rebinding_safe, hostname, routes }
     }

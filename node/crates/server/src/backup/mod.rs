@@ -1,7 +1,6 @@
 //! Backup, load, import and revert: databases as files and as SQL scripts.
 
 pub(crate) mod app;
-pub mod convert;
 pub mod dump;
 pub mod import;
 pub mod input;

@@ -5,7 +5,7 @@ use super::drain::{DrainGuards, ProxyDrain};
 use super::http::{HttpSide, HttpTracker, MessageError, Traffic};
 use super::reply::{self, ProxyReply};
 use super::socket::{BUFFER_BYTES, read, reset, wait_failed};
-use crate::files::Files;
+use quire_node_files::Files;
 use quire_node_local::note;
 use quire_node_util::lock::lock;
 use socket2::SockRef;

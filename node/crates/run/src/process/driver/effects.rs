@@ -3,7 +3,6 @@
 use super::{BACKOFF_RESET_UPTIME, Driver, HANDOVER_DELAY, Start, Task, TaskResult};
 use crate::cluster::forward::AppLocation;
 use crate::cluster::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF};
-use crate::files;
 use crate::process::child::RunningApp;
 use crate::process::deployment::DeploymentState;
 use crate::process::sidecar;
@@ -12,6 +11,7 @@ use quire_node_apps::machine::{AppEffect, AppEvent, AppExit, OVERDUE_AFTER, Spaw
 use quire_node_apps::{Ending, ExitCause, ExitRecord};
 use quire_node_core::faults::{FaultCause, Severity};
 use quire_node_engine::runtime::clock::unix_millis;
+use quire_node_files as files;
 use quire_node_local::faults::{self, RaisedFault};
 use quire_node_local::note;
 use std::future::poll_fn;

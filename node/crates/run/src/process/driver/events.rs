@@ -2,7 +2,6 @@
 
 use super::{Driver, HANDOVER_DELAY, TaskResult, ending_of, notify_standby};
 use crate::cluster::forward::AppLocation;
-use crate::files;
 use crate::process::signals::as_stop_signal;
 use crate::process::state::exit_code;
 use crate::system::systemd;
@@ -10,6 +9,7 @@ use nix::sys::signal::Signal;
 use quire_node_apps::machine::{AppEvent, AppExit, AppObservation};
 use quire_node_apps::{AppPhase, Ending, Whereabouts, printable};
 use quire_node_engine::runtime::clock::unix_millis;
+use quire_node_files as files;
 use quire_node_local::note;
 use quire_vfs::gate::proto::ClaimState;
 use std::process::ExitStatus;

@@ -1,14 +1,14 @@
 //! Files that stay open or mapped across flushes.
 
 use super::{BLOCK, HeldFile, Pair, bytes, hold_open};
-use crate::files::attributes::Accounts;
-use crate::files::content::Consistency;
-use crate::files::file_system::FileSystem;
-use crate::files::open::LARGE_FILE_BYTES;
-use crate::files::torn;
-use crate::files::transaction::FileTransaction;
-use crate::files::truncation::TruncationDetector;
-use crate::files::watcher::Watcher;
+use crate::attributes::Accounts;
+use crate::content::Consistency;
+use crate::file_system::FileSystem;
+use crate::open::LARGE_FILE_BYTES;
+use crate::torn;
+use crate::transaction::FileTransaction;
+use crate::truncation::TruncationDetector;
+use crate::watcher::Watcher;
 use memmap2::MmapMut;
 use quire_raft::rng::{Rng, seed};
 use std::fs::{self, File};

@@ -7,8 +7,7 @@ use super::root::{Found, Root};
 use super::rules::Rules;
 use super::table::FileTable;
 use super::version::StoredFile;
-use crate::config::RunConfig;
-use crate::databases::directory::FileOrigin;
+use crate::FilesConfig;
 use anyhow::Context as _;
 use quire_node_local::databases::Databases;
 use quire_node_local::paths::{AppPath, follow};
@@ -21,8 +20,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use walkdir::{DirEntry, WalkDir};
 
-pub(crate) struct ImportGuard<'a> {
-    args: &'a RunConfig,
+/// Decides which of this machine's data a command may import.
+pub struct ImportGuard<'a> {
+    args: FilesConfig<'a>,
     app: &'a str,
     data_dir: &'a Path,
     databases: Databases,
@@ -52,9 +52,9 @@ impl FollowedDirectory {
 }
 
 /// Whether the directories of `--files` have any content. An image's empty `.keep` is none. The node needn't run.
-pub(crate) fn has_files(args: &RunConfig, data_dir: &Path) -> anyhow::Result<bool> {
+pub fn has_files(args: FilesConfig<'_>, data_dir: &Path) -> anyhow::Result<bool> {
     let rules = Rules::from_args(args, data_dir)?;
-    for directory in &args.files {
+    for directory in args.files {
         let top = directory.canonicalize()?;
         let is_stored = |entry: &DirEntry| {
             entry.path().strip_prefix(&top).is_ok_and(|name| rules.exclusion(&top, name).is_none())
@@ -68,7 +68,8 @@ pub(crate) fn has_files(args: &RunConfig, data_dir: &Path) -> anyhow::Result<boo
 }
 
 impl<'a> ImportGuard<'a> {
-    pub(crate) fn new(args: &'a RunConfig, app: &'a str, data_dir: &'a Path) -> anyhow::Result<Self> {
+    /// Reads whether the cluster has the app's files.
+    pub fn new(args: FilesConfig<'a>, app: &'a str, data_dir: &'a Path) -> anyhow::Result<Self> {
         let databases = Databases::new(data_dir)?;
         let followed = RefCell::default();
         let mut guard = ImportGuard { args, app, data_dir, databases, is_imported: false, followed };
@@ -81,7 +82,7 @@ impl<'a> ImportGuard<'a> {
 
     /// If the cluster has no files of the app and this machine has, reserves their import, as that of the databases may
     /// take long. Returns whether this machine has the reservation.
-    pub(crate) fn reserve(&self) -> anyhow::Result<bool> {
+    pub fn reserve(&self) -> anyhow::Result<bool> {
         if self.args.files.is_empty() || self.is_imported || !has_files(self.args, self.data_dir)? {
             return Ok(false);
         }
@@ -133,8 +134,8 @@ impl<'a> ImportGuard<'a> {
     }
 
     /// Says if the file of a `--db` is such a copy. The standby removes it once the original has been imported.
-    pub(crate) fn obstacle(&self) -> anyhow::Result<Option<String>> {
-        for file in &self.args.db {
+    pub fn obstacle(&self) -> anyhow::Result<Option<String>> {
+        for file in self.args.db {
             if let Ok(AppPath::Ordinary(path)) = follow(file)
                 && exists(&path)?
                 && self.is_copy(&path)?
@@ -147,17 +148,17 @@ impl<'a> ImportGuard<'a> {
         }
         Ok(None)
     }
-}
 
-impl FileOrigin for ImportGuard<'_> {
-    fn is_replicated(&self, path: &Path) -> anyhow::Result<bool> {
+    /// Whether `--files` replicates this path.
+    pub fn is_replicated(&self, path: &Path) -> anyhow::Result<bool> {
         match self.followed(path)? {
             Some(directory) => directory.has_copy(path),
             None => Ok(self.directory(path).is_some()),
         }
     }
 
-    fn is_copy(&self, path: &Path) -> anyhow::Result<bool> {
+    /// Whether the file at this path is a copy of another machine's.
+    pub fn is_copy(&self, path: &Path) -> anyhow::Result<bool> {
         self.followed(path)?.map_or(Ok(false), |directory| directory.has_copy(path))
     }
 }

@@ -6,17 +6,29 @@ use super::table::{FileTable, NamedFile};
 use super::version::{BLOCK_BYTES, NANOS_PER_SECOND, StoredFile};
 use anyhow::{Context as _, ensure};
 use nix::libc::S_IFDIR;
-use quire_node_server::backup::convert::{FileEntry, StoredFiles};
 use ring::digest::{Context, SHA256};
 use rusqlite::types::Value;
 use rusqlite::{Connection, ToSql};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::ffi::OsStringExt as _;
 
-pub(super) fn open(db: Connection) -> io::Result<Option<Box<dyn StoredFiles>>> {
-    db.execute_batch("BEGIN").map_err(io::Error::other)?;
-    Ok(FileTable::new(db, false).map_err(with_causes)?.map(|table| Box::new(table) as _))
+/// A file, directory or symbolic link of an app.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FileEntry {
+    /// The last part of its path, in any encoding.
+    pub name: Vec<u8>,
+    /// Its type and permissions, as in `st_mode`.
+    pub mode: u32,
+    /// Its size in bytes.
+    pub size: u64,
+    /// Its modification time, in milliseconds since 1970.
+    pub modified: i64,
 }
+
+/// One state of an app's files. A path begins with the name of a `--files` directory; the empty path contains those
+/// directories. No link is followed. All methods block, and fail with [`io::ErrorKind::NotFound`] for a path that doesn't
+/// exist or has the wrong type.
+pub struct StoredFiles(FileTable);
 
 fn with_causes(error: anyhow::Error) -> io::Error {
     io::Error::other(format!("{error:#}"))
@@ -96,23 +108,32 @@ impl FileTable {
     }
 }
 
-impl StoredFiles for FileTable {
-    fn list(&self, path: &[u8], after: &[u8], search: &str, limit: u16) -> io::Result<Vec<FileEntry>> {
-        let (row, directory) = self.find(path, "directory")?;
+impl StoredFiles {
+    /// Begins a read transaction on the database of an app's files. Returns `None` if it is empty.
+    pub fn open(db: Connection) -> io::Result<Option<StoredFiles>> {
+        db.execute_batch("BEGIN").map_err(io::Error::other)?;
+        Ok(FileTable::new(db, false).map_err(with_causes)?.map(StoredFiles))
+    }
+
+    /// The first `limit` entries of a directory whose names sort behind `after` and contain `search`, in any ASCII case.
+    pub fn list(&self, path: &[u8], after: &[u8], search: &str, limit: u16) -> io::Result<Vec<FileEntry>> {
+        let (row, directory) = self.0.find(path, "directory")?;
         if row.is_some_and(|row| !row.file.attributes.is_dir()) {
             return Err(not_found("directory", path));
         }
         let condition = "name > ?2 AND instr(lower(CAST(name AS TEXT)), lower(?3)) ORDER BY name LIMIT ?4";
-        let rows = self.children(condition, &[&directory, &after, &search, &limit])?;
+        let rows = self.0.children(condition, &[&directory, &after, &search, &limit])?;
         Ok(rows.into_iter().map(entry).collect())
     }
 
-    fn file(&self, path: &[u8]) -> io::Result<FileEntry> {
-        self.regular_file(path).map(entry)
+    /// Describes a regular file.
+    pub fn file(&self, path: &[u8]) -> io::Result<FileEntry> {
+        self.0.regular_file(path).map(entry)
     }
 
-    fn copy(&self, path: &[u8], to: &mut dyn Write) -> io::Result<()> {
-        let copied = self.copy_verified(&self.regular_file(path)?.file, to);
+    /// Writes a regular file's content. Only success means that it has matched its hash.
+    pub fn copy(&self, path: &[u8], to: &mut dyn Write) -> io::Result<()> {
+        let copied = self.0.copy_verified(&self.0.regular_file(path)?.file, to);
         copied.with_context(|| format!("{:?}", String::from_utf8_lossy(path))).map_err(with_causes)
     }
 }

@@ -92,7 +92,7 @@ pub(super) fn replicated_mode(mode: u32) -> u32 {
 }
 
 /// The earliest time that a file can get from now on, in nanoseconds since 1970.
-pub(crate) fn file_clock() -> nix::Result<i64> {
+pub fn file_clock() -> nix::Result<i64> {
     let now = ClockId::CLOCK_REALTIME_COARSE.now()?;
     Ok(now.tv_sec() * NANOS_PER_SECOND + now.tv_nsec())
 }

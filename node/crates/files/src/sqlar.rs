@@ -12,7 +12,6 @@ use super::table::{APPLICATION_ID, FileTable, VERSION};
 use super::version::{FileContent, NANOS_PER_SECOND, StoredFile};
 use anyhow::Context as _;
 use nix::libc::S_IFLNK;
-use quire_node_server::backup::convert::{BackupConverter, GrowthCheck, HeaderBytes};
 use quire_node_util::user_files::{self, Privacy};
 use quire_vfs::format::database::MAGIC;
 use ring::digest::{Context, SHA256};
@@ -25,12 +24,15 @@ use std::path::Path;
 const USER_VERSION_OFFSET: usize = 60;
 const APPLICATION_ID_OFFSET: usize = 68;
 
-/// The conversion, for a node.
-pub const CONVERTER: BackupConverter = BackupConverter {
-    applies_to,
-    convert: |backup, check| convert(backup, check).map_err(|why| io::Error::other(format!("{why:#}"))),
-    open: super::browse::open,
-};
+/// The first bytes of a database.
+pub type HeaderBytes = [u8; 100];
+
+/// Is called before a file grows by so many bytes. An error ends the conversion.
+pub type GrowthCheck<'a> = &'a dyn Fn(u64) -> io::Result<()>;
+
+/// What a user is told about a copy whose conversion has failed, before the cause.
+pub const NOT_CONVERTED: &str =
+    "this copy is for `quire restore` and `quire db extract`, but `sqlite3 -Ax` won't find its files";
 
 /// Adds the table `sqlar` to a backup, if that is one of an app's files. After an error, the file is unusable.
 pub fn add_archive(backup: &Path) -> anyhow::Result<()> {
@@ -58,13 +60,15 @@ fn read_header(file: &Path) -> io::Result<HeaderBytes> {
     File::open(file)?.chain(io::repeat(0)).read_exact(&mut header).map(|()| header)
 }
 
-fn applies_to(header: &HeaderBytes) -> bool {
+/// Whether a database needs the conversion.
+pub fn applies_to(header: &HeaderBytes) -> bool {
     header.starts_with(MAGIC)
         && header[APPLICATION_ID_OFFSET..].starts_with(&APPLICATION_ID.to_be_bytes())
         && header[USER_VERSION_OFFSET..].starts_with(&VERSION.to_be_bytes())
 }
 
-fn convert(backup: &Path, check: GrowthCheck<'_>) -> anyhow::Result<()> {
+/// Converts a file in place. After an error, the file is unusable.
+pub fn convert(backup: &Path, check: GrowthCheck<'_>) -> anyhow::Result<()> {
     let table = FileTable::new(Connection::open(backup)?, false)?.context("the database is empty")?;
     let journal: String = table.db.pragma_query_value(None, "journal_mode", |row| row.get(0))?;
     table.execute(

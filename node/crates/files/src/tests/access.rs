@@ -1,7 +1,7 @@
 //! Owners and ACLs.
 
 use super::{Pair, assert_equal, dump, golden, open_root};
-use crate::files::acl::{self, AclEntry};
+use crate::acl::{self, AclEntry};
 use rusqlite::Connection;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};

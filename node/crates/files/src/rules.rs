@@ -2,7 +2,7 @@
 
 use super::index::at_and_below;
 use super::tree::is_missing;
-use crate::config::RunConfig;
+use crate::FilesConfig;
 use quire_node_apps::{SPECIAL_FILE, SkippedFile, printable};
 use quire_node_archive::url::directory_of;
 use quire_node_local::ignore::Ignored;
@@ -114,15 +114,15 @@ fn is_gone(path: &Path) -> bool {
 }
 
 impl Rules {
-    pub(super) fn from_args(args: &RunConfig, data_dir: &Path) -> anyhow::Result<Rules> {
+    pub(super) fn from_args(args: FilesConfig<'_>, data_dir: &Path) -> anyhow::Result<Rules> {
         let link = |file: &PathBuf| match follow(file).ok()? {
             AppPath::Ordinary(link) | AppPath::Interrupted { link, .. } => Some(link),
             AppPath::Replicated { link, .. } => link,
         };
         Ok(Rules {
             linked: args.db.iter().filter_map(link).collect(),
-            directory: args.dir.as_deref().and_then(resolve),
-            ..Rules::new(&args.files, &args.ignore, args.archive.as_ref(), data_dir)?
+            directory: args.dir.and_then(resolve),
+            ..Rules::new(args.files, args.ignore, args.archive, data_dir)?
         })
     }
 

@@ -17,20 +17,20 @@
 //! | `root`, `tree`, `attributes`, `acl`, `rules` | a directory, safe access to it, and what is skipped |
 //! | `imports`, `first_sync` | at a start: which machine imports the files, and which of them may become databases |
 //! | `progress` | tells slow work from stalled work |
-//! | `unreplicated` | reports the files that the app changes on this machine only |
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod acl;
 mod aside;
 mod attributes;
 mod blocks;
-mod browse;
+pub mod browse;
 mod chunks;
 mod content;
 mod cut;
 pub mod extract;
 mod file_system;
 mod first_sync;
-pub(crate) mod imports;
+pub mod imports;
 mod index;
 mod legacy;
 mod open;
@@ -50,11 +50,9 @@ mod torn;
 mod transaction;
 mod tree;
 mod truncation;
-pub(crate) mod unreplicated;
 mod version;
 mod watcher;
 
-use crate::config::RunConfig;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use progress::WorkProgress;
 use quire_node_apps::{FilesReport, RunReport, printable};
@@ -79,12 +77,12 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 use transaction::Diverged;
 
-pub(crate) use version::file_clock;
+pub use version::file_clock;
 
 /// How often a standby looks for changes, and the active machine stores those that nothing waits for.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The delay after a failure.
-pub(crate) const RETRY_BACKOFF: Duration = Duration::from_secs(3);
+pub const RETRY_BACKOFF: Duration = Duration::from_secs(3);
 /// How often the node hears of a flush that makes progress.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// A standby that writes for longer than this isn't ready to take over.
@@ -98,8 +96,23 @@ const SLOW: &str = "its responses and commits wait until its files are stored";
 const SLOW_REMEDY: &str = "Add --ignore for large files that needn't fail over";
 const MAX_PROBLEM_BYTES: usize = 500;
 
+/// The settings of an app that decide which files are replicated.
+#[derive(Clone, Copy, Debug)]
+pub struct FilesConfig<'a> {
+    /// The directories of `--files`.
+    pub files: &'a [PathBuf],
+    /// The patterns of `--ignore`.
+    pub ignore: &'a [String],
+    /// The paths of `--db`, which are replicated as databases.
+    pub db: &'a [PathBuf],
+    /// The directory of `--dir`, below which all databases are.
+    pub dir: Option<&'a Path>,
+    /// The URL of the node's archive, which may be a directory among the files.
+    pub archive: Option<&'a String>,
+}
+
 /// The files of an app.
-pub(crate) struct Files {
+pub struct Files {
     /// The database's name.
     name: String,
     replica: Arc<Mutex<Replica>>,
@@ -116,10 +129,10 @@ pub(crate) struct Files {
 }
 
 /// Serves the node's requests for a flush, until this is dropped.
-pub(crate) type FlushServer = JoinSet<anyhow::Result<()>>;
+pub type FlushServer = JoinSet<anyhow::Result<()>>;
 
 /// Fails if the cluster has files of an app that runs without `--files` here.
-pub(crate) fn check_none(app: &str, data_dir: &Path) -> anyhow::Result<()> {
+pub fn check_none(app: &str, data_dir: &Path) -> anyhow::Result<()> {
     let name = format!("{app}{FILES_SUFFIX}");
     ensure!(
         !exists(&data_dir.join("db").join(format!("{name}.db")))?,
@@ -129,18 +142,18 @@ pub(crate) fn check_none(app: &str, data_dir: &Path) -> anyhow::Result<()> {
 }
 
 /// An error's text, short enough for a report.
-pub(crate) fn describe(error: &anyhow::Error) -> String {
+pub fn describe(error: &anyhow::Error) -> String {
     truncate(&format!("{error:#}"), MAX_PROBLEM_BYTES)
 }
 
 /// The name of a directory in the database, which must be the same on all machines.
-pub(crate) fn label(directory: &Path, app: &str) -> String {
+pub fn label(directory: &Path, app: &str) -> String {
     directory.file_name().map_or_else(|| app.to_owned(), |name| name.to_string_lossy().into_owned())
 }
 
-fn open_roots(args: &RunConfig, app: &str, rules: &Arc<Rules>) -> anyhow::Result<Vec<Root>> {
+fn open_roots(args: FilesConfig<'_>, app: &str, rules: &Arc<Rules>) -> anyhow::Result<Vec<Root>> {
     let mut roots: Vec<Root> = Vec::new();
-    for directory in &args.files {
+    for directory in args.files {
         let root = Root::open(app, label(directory, app), directory, rules.clone());
         let root = root.with_context(|| format!("--files {}", directory.display()))?;
         for other in &roots {
@@ -174,8 +187,8 @@ impl Drop for CancelGuard<'_> {
 
 impl Files {
     /// Opens the directories, and keeps them current in the background. `None` without `--files`.
-    pub(crate) fn start(
-        args: &RunConfig,
+    pub fn start(
+        args: FilesConfig<'_>,
         app: &str,
         data_dir: &Path,
         report: watch::Sender<RunReport>,
@@ -289,18 +302,18 @@ impl Files {
     }
 
     /// Waits until this standby has written the changes that it is busy with.
-    pub(crate) async fn wait_idle(&self) {
+    pub async fn wait_idle(&self) {
         drop(self.replica.lock().await);
     }
 
     /// The first files that another program has written on this standby; for a job, since it began.
-    pub(crate) async fn check_strays(&self, job_began: Option<i64>) -> anyhow::Result<Vec<String>> {
+    pub async fn check_strays(&self, job_began: Option<i64>) -> anyhow::Result<Vec<String>> {
         let mut replica = self.replica.clone().lock_owned().await;
         spawn_blocking(move || replica.check_strays(job_began)).await?
     }
 
     /// Prepares the directories for the app, and makes its commits wait for them.
-    pub(crate) async fn take_over(self: &Arc<Self>, claim: u64) -> anyhow::Result<FlushServer> {
+    pub async fn take_over(self: &Arc<Self>, claim: u64) -> anyhow::Result<FlushServer> {
         let mut channel =
             GateChannel::open(&self.socket, &Request::Files { claim, database: self.name.clone() }).await?;
         let Response::Flush = channel.receive().await? else {
@@ -360,7 +373,7 @@ impl Files {
     }
 
     /// Waits until a quorum has all earlier changes of the app's files.
-    pub(crate) async fn flush(&self) -> anyhow::Result<()> {
+    pub async fn flush(&self) -> anyhow::Result<()> {
         let arrived = Instant::now();
         let flush = async {
             let mut replica = self.replica.clone().lock_owned().await;
@@ -374,7 +387,7 @@ impl Files {
 
     /// Flushes during an upload. Returns how many bytes must follow before another such flush is worth its cost. So the
     /// total cost is linear, even if each flush reads the whole file.
-    pub(crate) async fn flush_upload(&self) -> usize {
+    pub async fn flush_upload(&self) -> usize {
         let before = self.progress.reread_bytes.load(Relaxed);
         // An error closes the connection at its response.
         let _ = self.flush().await;
@@ -382,13 +395,13 @@ impl Files {
     }
 
     /// Waits until the app has to stop, and returns the reason.
-    pub(crate) async fn wait_diverged(&self) -> String {
+    pub async fn wait_diverged(&self) -> String {
         let mut divergence = self.divergence.subscribe();
         divergence.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()).unwrap_or_default()
     }
 
     /// Stands by again, after the app has ended. With a valid claim, commits its last changes first.
-    pub(crate) async fn stand_by(&self, has_claim: bool) -> anyhow::Result<()> {
+    pub async fn stand_by(&self, has_claim: bool) -> anyhow::Result<()> {
         if !self.has_taken_over.swap(false, Relaxed) {
             return Ok(());
         }

@@ -1,7 +1,7 @@
 //! Two directories and a plain SQLite database: one directory is stored, and the other follows.
 
 mod access;
-#[path = "../../../../../tests/golden/golden.rs"]
+#[path = "../../../../tests/golden/golden.rs"]
 mod golden;
 mod open;
 
@@ -35,7 +35,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use walkdir::WalkDir;
 
 const BLOCK: usize = BLOCK_BYTES as usize;
-const FORMAT_1: &str = include_str!("../../../../../tests/golden/files-1.sql");
+const FORMAT_1: &str = include_str!("../../../../tests/golden/files-1.sql");
 
 struct Pair {
     dir: tempfile::TempDir,
@@ -622,7 +622,7 @@ fn both_formats_can_be_browsed() {
     let dir = tempfile::tempdir().unwrap();
     let database = dir.path().join("files.db");
     Connection::open(&database).unwrap().execute_batch(FORMAT_1).unwrap();
-    let open = || super::browse::open(Connection::open(&database).unwrap()).unwrap().unwrap();
+    let open = || super::browse::StoredFiles::open(Connection::open(&database).unwrap()).unwrap().unwrap();
     let read = |path: &str| {
         let mut content = Vec::new();
         open().copy(path.as_bytes(), &mut content).map(|()| content).map_err(|error| error.to_string())
