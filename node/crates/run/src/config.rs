@@ -1,9 +1,10 @@
 //! The settings of `quire run`. The comments of the flags are their help.
 
-use clap::{ArgGroup, Args, ValueEnum};
+use clap::{ArgGroup, Args};
 pub use ipnet::IpNet;
 use quire_node_engine::config::args::parse_listen_addr;
 use quire_node_files::FilesConfig;
+pub use quire_node_proxy::{ClientAddress, ProxyRoute};
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -128,15 +129,6 @@ pub struct RunConfig {
     pub node_env: Vec<(OsString, OsString)>,
 }
 
-/// A port of the proxy.
-#[derive(Clone, Debug)]
-pub struct ProxyRoute {
-    /// Where to accept connections.
-    pub listen: SocketAddr,
-    /// Where the app itself listens.
-    pub app: String,
-}
-
 /// The value of `--health`: a path, or a URL.
 #[derive(Clone, Debug)]
 pub struct HealthCheck {
@@ -173,18 +165,6 @@ impl std::str::FromStr for HealthCheck {
         let check = parse().filter(|_| text.bytes().all(|byte| byte.is_ascii_graphic()));
         check.ok_or("give a URL's path, such as /health, or a URL without a user, such as https://shop.example/health")
     }
-}
-
-/// How `--listen` passes a client's address to the app.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum ClientAddress {
-    /// Pass the client's bytes on unchanged, as from a proxy that sets the headers.
-    #[default]
-    None,
-    /// Set X-Forwarded-For, X-Real-IP and Forwarded, and refuse all but HTTP/1.
-    Headers,
-    /// Begin each connection with a header of the PROXY protocol, version 1.
-    ProxyProtocol,
 }
 
 fn parse_app_name(name: &str) -> Result<String, &'static str> {

@@ -8,7 +8,7 @@
 //! | `volume` | where the node's directory is in a container |
 //! | `preflight` | the checks that precede everything else |
 //! | `process` | the app's process: its start, restarts and end |
-//! | `cluster` | its place in the cluster: the node, the claim, reports and the proxy |
+//! | `cluster` | its place in the cluster: the node, the claim and reports |
 //! | `unreplicated` | reports the files that the app changes on this machine only |
 //! | `databases` | its databases: import, eject and `--dir` |
 //! | `config` | the settings |

@@ -8,19 +8,15 @@
 //! | `first_start`, `links` | which machine's data a new app gets, and when its databases are imported and linked |
 //! | `neighbors`, `strays` | the `--single` apps on the same machine, and files that are written on their standbys |
 //! | `claim`, `heartbeat` | the right to run a `--single` app, and when that ends |
-//! | `forward` | a proxy on every node that forwards to that app |
-//! | `listener` | keeps its connections from another program at the app's address |
 //! | `report`, `banner` | what this command and its node report to each other |
 
 pub(crate) mod banner;
 pub(crate) mod catch_up;
 pub(crate) mod claim;
 pub(crate) mod first_start;
-pub(crate) mod forward;
 pub(crate) mod heartbeat;
 pub(crate) mod identity;
 pub(crate) mod links;
-pub(crate) mod listener;
 pub(crate) mod neighbors;
 pub(crate) mod node_process;
 pub(crate) mod report;

@@ -1,7 +1,6 @@
 //! Checks the paths of `--db`, `--dir` and `--files`. Neither they nor the node's directory need exist yet.
 
 use super::{Mistakes, refuse_or_warn};
-use crate::cluster::listener;
 use crate::config::RunConfig;
 use crate::databases::directory::directory_name;
 use crate::databases::source::NOT_A_DATABASE;
@@ -12,6 +11,7 @@ use nix::unistd::geteuid;
 use quire_node_local::ignore::Ignored;
 use quire_node_local::paths::{AppPath, MAX_LINKS, follow, is_own_file, name_of};
 use quire_node_local::procfs;
+use quire_node_proxy::listener;
 use quire_node_util::escape::quoted;
 use quire_node_util::files::{beside, exists, may_exist, stat};
 use quire_node_util::header::has_sqlite_header;

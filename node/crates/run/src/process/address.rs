@@ -3,15 +3,15 @@
 //! The app's former service may still run there. It would pass the health check, and take writes that aren't replicated. But
 //! a web server in front of the app, or a container's port forwarder, isn't one of the app's processes either. So the cluster
 //! records where the app has listened itself at its last start. At the next start of the same command, on any machine,
-//! [only the app gets connections](crate::cluster::listener) there. Another command may have put the app behind a forwarder.
+//! [only the app gets connections](quire_node_proxy::listener) there. Another command may have put the app behind a forwarder.
 //! So it is held to that only if something serves requests there before it has started, which no forwarder can.
 
 use super::probe::{self, HealthError};
-use crate::cluster::listener::describe;
 use crate::config::{ClientAddress, HealthCheck, RunConfig};
 use nix::unistd::geteuid;
 use quire_node_local::procfs;
 use quire_node_local::sockets::{SocketTable, TcpSocket};
+use quire_node_proxy::listener::describe;
 use tokio::net::lookup_host;
 
 /// The sockets that get the connections to an address.

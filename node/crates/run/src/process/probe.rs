@@ -3,13 +3,13 @@
 //! A slow upload can keep an app that serves one request at a time from responding. That is excused, but only
 //! uploads in plain HTTP/1 through `--listen` are recognized.
 
-use crate::cluster::forward::{MOVE_TIMEOUT, proxy_header};
 use crate::config::{ClientAddress, HealthCheck, RunConfig};
 use quire_node_apps::health::{PROBE_INTERVAL, START_TIMEOUT};
 use quire_node_apps::probe::PROBE_TIMEOUT;
 use quire_node_core::faults::FaultCause;
 use quire_node_local::faults;
 use quire_node_local::sockets::SocketTable;
+use quire_node_proxy::{MOVE_TIMEOUT, proxy_header};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

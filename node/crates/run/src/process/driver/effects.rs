@@ -1,7 +1,6 @@
 //! Performs the machine's effects, and publishes its state to the proxy, the report and the sidecars.
 
 use super::{BACKOFF_RESET_UPTIME, Driver, HANDOVER_DELAY, Start, Task, TaskResult};
-use crate::cluster::forward::AppLocation;
 use crate::cluster::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF};
 use crate::process::child::RunningApp;
 use crate::process::deployment::DeploymentState;
@@ -14,6 +13,7 @@ use quire_node_engine::runtime::clock::unix_millis;
 use quire_node_files as files;
 use quire_node_local::faults::{self, RaisedFault};
 use quire_node_local::note;
+use quire_node_proxy::AppLocation;
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;

@@ -1,7 +1,6 @@
 //! Turns signals, the claim's states, the node's summaries, the results of tasks and the app's exit into events.
 
 use super::{Driver, HANDOVER_DELAY, TaskResult, ending_of, notify_standby};
-use crate::cluster::forward::AppLocation;
 use crate::process::signals::as_stop_signal;
 use crate::process::state::exit_code;
 use crate::system::systemd;
@@ -11,6 +10,7 @@ use quire_node_apps::{AppPhase, Ending, Whereabouts, printable};
 use quire_node_engine::runtime::clock::unix_millis;
 use quire_node_files as files;
 use quire_node_local::note;
+use quire_node_proxy::AppLocation;
 use quire_vfs::gate::proto::ClaimState;
 use std::process::ExitStatus;
 use tokio::time::Instant;

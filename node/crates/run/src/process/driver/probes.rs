@@ -1,7 +1,6 @@
 //! Probes the app, and gathers the facts by which [`quire_node_apps::health`] judges it.
 
 use super::{Driver, TaskResult};
-use crate::cluster::listener;
 use crate::process::child::RunningApp;
 use crate::process::probe::{self, HealthError};
 use quire_node_apps::AppPhase;
@@ -10,6 +9,7 @@ use quire_node_apps::machine::AppEvent;
 use quire_node_apps::probe::{AddressCheck, AppProbe, AppWaits, BlockingTransaction, HealthFailure};
 use quire_node_core::faults::{FaultCause, Severity};
 use quire_node_local::{faults, note};
+use quire_node_proxy::listener;
 use std::time::Duration;
 use tokio::time::sleep;
 

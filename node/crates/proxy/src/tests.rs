@@ -1,6 +1,5 @@
 use super::hop::{Nonce, PREAMBLE_2};
 use super::*;
-use quire_node_apps::NodeSummary;
 use quire_raft::rng::{Rng, seed};
 use tokio::io::AsyncBufReadExt as _;
 use tokio::net::TcpSocket;

@@ -15,7 +15,7 @@ pub(super) struct DrainGuards {
 
 /// The state that a proxy shares with its command. Each connection holds receivers, so the senders count them.
 #[derive(Debug, Default)]
-pub(crate) struct ProxyDrain {
+pub struct ProxyDrain {
     /// Whether the command is about to exit.
     pub(super) is_closed: watch::Sender<bool>,
     /// Whether `quire app move` is under way.
@@ -34,25 +34,26 @@ pub(crate) struct ProxyDrain {
 }
 
 impl ProxyDrain {
-    pub(crate) fn set_moving(&self, is_moving: bool) {
+    /// Records whether the app is being moved, so that connections wait longer.
+    pub fn set_moving(&self, is_moving: bool) {
         self.is_moving.send_if_modified(|last| std::mem::replace(last, is_moving) != is_moving);
     }
 
     /// When the app on this machine last accepted more of a request's body that had been arriving for some seconds.
-    pub(crate) fn last_upload_progress(&self) -> Option<Instant> {
+    pub fn last_upload_progress(&self) -> Option<Instant> {
         *lock(&self.upload_progress)
     }
 
     /// Waits until the app on this machine has no requests, and then closes its streams, so that it can exit. It may
     /// still finish longer requests and other protocols after SIGTERM.
-    pub(crate) async fn drain_app(&self, limit: Duration) {
+    pub async fn drain_app(&self, limit: Duration) {
         let _ = timeout(limit, self.delivered.closed()).await;
         self.ended.send_replace(());
     }
 
     /// Stops listening, and waits up to `limit` until all connections have ended; `start_limit` longer if clients wait for
     /// the app to start elsewhere. Closes the rest.
-    pub(crate) async fn close(&self, start_limit: Duration, limit: Duration) {
+    pub async fn close(&self, start_limit: Duration, limit: Duration) {
         self.is_closed.send_replace(true);
         // Connections first follow the app's new location.
         tokio::task::yield_now().await;

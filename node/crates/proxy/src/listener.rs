@@ -18,12 +18,12 @@ use std::time::{Duration, Instant};
 use tokio::net::lookup_host;
 
 /// What to do about another program at the app's address.
-pub(crate) const REMEDY: &str = "Stop and disable that, as it may be the app's former service";
+pub const REMEDY: &str = "Stop and disable that, as it may be the app's former service";
 /// How long a search of `/proc` is valid. Many clients may be waiting.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Guards `--app-addr` or a target of `--forward`, for the proxy and the probes.
-pub(crate) struct ListenerGuard {
+pub struct ListenerGuard {
     /// As the flag gives it.
     pub address: String,
     state: Mutex<GuardState>,
@@ -48,25 +48,28 @@ struct Search {
 }
 
 impl ListenerGuard {
-    pub(crate) fn new(address: &str) -> ListenerGuard {
+    /// Guards one of the app's addresses.
+    pub fn new(address: &str) -> ListenerGuard {
         ListenerGuard { address: address.to_owned(), state: Mutex::default() }
     }
 
     /// Forgets the last run of the app. The guard also becomes strict as soon as it finds the app listening.
-    pub(crate) fn reset(&self, is_strict: bool) {
+    pub fn reset(&self, is_strict: bool) {
         *lock(&self.state) = GuardState { is_strict, ..GuardState::default() };
     }
 
-    pub(crate) fn is_strict(&self) -> bool {
+    /// Whether only the app itself may get connections.
+    pub fn is_strict(&self) -> bool {
         lock(&self.state).is_strict
     }
 
     /// Whether a new connection may be used, whose peer has this address.
-    pub(crate) fn admits(&self, peer: SocketAddr) -> bool {
+    pub fn admits(&self, peer: SocketAddr) -> bool {
         !self.is_strict() || matches!(self.owner_of(peer), AddressOwner::App | AddressOwner::Unknown)
     }
 
-    pub(crate) async fn owner(&self) -> AddressOwner {
+    /// Who listens at the address now.
+    pub async fn owner(&self) -> AddressOwner {
         for address in lookup_host(&self.address).await.into_iter().flatten() {
             let owner = self.owner_of(address);
             if owner != AddressOwner::Nobody {
@@ -162,7 +165,7 @@ fn find_descriptor(address: SocketAddr, listeners: &[TcpSocket]) -> Result<(Path
 }
 
 /// Says that these processes, which aren't the app's, have a socket at its address.
-pub(crate) fn describe(socket: &TcpSocket, processes: &[u32]) -> String {
+pub fn describe(socket: &TcpSocket, processes: &[u32]) -> String {
     let program = match processes.first() {
         Some(pid) => procfs::process(*pid).to_string(),
         None => "a program of another user or container".into(),

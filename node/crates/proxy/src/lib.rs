@@ -1,35 +1,37 @@
 //! `--listen` and `--forward`: a proxy on every node that forwards to the app, wherever the app runs. The active `quire
-//! run` connects clients to the app ([`relay`]). A standby forwards connections to the active `quire run` ([`hop`]),
+//! run` connects clients to the app (`relay`). A standby forwards connections to the active `quire run` (`hop`),
 //! which never forwards them again, so no connection can loop while the app moves.
 //!
 //! While the app runs nowhere, new connections wait. None of their bytes is read until the app has been reached, so they
-//! can follow it anywhere. The proxy sees requests ([`http`]), and closes a connection between two of them when its app is
+//! can follow it anywhere. The proxy sees requests (`http`), and closes a connection between two of them when its app is
 //! about to stop, or this command is ([`drain`]).
 //!
 //! A standby learns of a move from its node. While that is down, it keeps forwarding to the app's previous machine.
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod budget;
 mod capacity;
-pub(crate) mod drain;
+pub mod drain;
 mod headers;
 mod hop;
 mod http;
+pub mod listener;
 mod relay;
 mod reply;
 mod socket;
 
-use super::listener::ListenerGuard;
-use super::report::SummaryReceiver;
-use crate::config::{ClientAddress, ProxyRoute};
 use anyhow::{Context as _, bail};
 use budget::HeadBudget;
 use capacity::{MAX_CONNECTIONS, ProxyCapacity};
+use clap::ValueEnum;
 use drain::{DrainGuards, ProxyDrain};
 use headers::ClientHeaders;
 use hop::{Caller, Endpoints, HopError};
 use http::{HttpTracker, Traffic};
 use ipnet::IpNet;
+use listener::ListenerGuard;
 use nix::libc::{EMFILE, ENFILE};
+use quire_node_apps::NodeSummary;
 use quire_node_core::faults::FaultCause;
 use quire_node_files::Files;
 use quire_node_local::faults::{self, STALL_TIME};
@@ -52,26 +54,54 @@ const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same once the command is about to exit.
 const LAST_BYTES_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the app gets to fail over or start while connections wait.
-pub(crate) const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
+pub const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How much longer connections wait during a move. It exceeds the default timeout of `quire app move`.
 const MAX_MOVE_TIME: Duration = Duration::from_secs(360);
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 /// How often a standby tries the active machine, while it reports that it can't reach it.
 const HOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A port of the proxy.
+#[derive(Clone, Debug)]
+pub struct ProxyRoute {
+    /// Where to accept connections.
+    pub listen: SocketAddr,
+    /// Where the app itself listens.
+    pub app: String,
+}
+
+/// How `--listen` passes a client's address to the app.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum ClientAddress {
+    /// Pass the client's bytes on unchanged, as from a proxy that sets the headers.
+    #[default]
+    None,
+    /// Set X-Forwarded-For, X-Real-IP and Forwarded, and refuse all but HTTP/1.
+    Headers,
+    /// Begin each connection with a header of the PROXY protocol, version 1.
+    ProxyProtocol,
+}
+
 /// Where the app runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum AppLocation {
+pub enum AppLocation {
+    /// On no machine, as during a failover.
     Nowhere,
+    /// On this machine.
     Here,
     /// On another node, whose `quire run` listens at this address.
     There(String),
 }
 
-pub(crate) struct ProxyConfig {
+/// What to forward, and how.
+pub struct ProxyConfig {
+    /// The route of `--listen`.
     pub listen: Option<ProxyRoute>,
+    /// The routes of `--forward`.
     pub forwards: Vec<ProxyRoute>,
+    /// How the app learns its clients' addresses.
     pub mode: ClientAddress,
+    /// The load balancers whose headers name a client.
     pub trusted: Arc<[IpNet]>,
     /// How long a connection waits for the app, not counting a move.
     pub hold_time: Duration,
@@ -82,7 +112,7 @@ pub(crate) struct ProxyConfig {
 }
 
 /// Listens for connections to the app.
-pub(crate) struct Forwarder {
+pub struct Forwarder {
     /// In the order of [`Target::ports`].
     listeners: Vec<TcpListener>,
     target: Arc<Target>,
@@ -93,7 +123,7 @@ struct Target {
     /// First the port that standbys connect to, which is that of `--listen` if there is one. Then each `--forward`.
     ports: Vec<Arc<Port>>,
     location: watch::Receiver<AppLocation>,
-    summaries: SummaryReceiver,
+    summaries: watch::Receiver<Option<NodeSummary>>,
     /// The last keys of [`hop`] that the node has sent. They are still needed while the node restarts.
     keys: Mutex<Vec<String>>,
     files: Option<Arc<Files>>,
@@ -123,10 +153,11 @@ enum NextHop {
 }
 
 impl Forwarder {
-    pub(crate) async fn bind(
+    /// Binds the ports. Connections wait until [`Forwarder::start`].
+    pub async fn bind(
         config: ProxyConfig,
         location: watch::Receiver<AppLocation>,
-        summaries: SummaryReceiver,
+        summaries: watch::Receiver<Option<NodeSummary>>,
         files: Option<Arc<Files>>,
     ) -> anyhow::Result<Forwarder> {
         let first = match &config.listen {
@@ -184,16 +215,17 @@ impl Forwarder {
     }
 
     /// Where standbys connect.
-    pub(crate) fn address(&self) -> SocketAddr {
+    pub fn address(&self) -> SocketAddr {
         self.target.ports[0].bound
     }
 
-    pub(crate) fn drain(&self) -> Arc<ProxyDrain> {
+    /// The handle that ends connections before the app or this command stops.
+    pub fn drain(&self) -> Arc<ProxyDrain> {
         self.target.drain.clone()
     }
 
     /// Warnings for the user if the app doesn't see its clients' real addresses.
-    pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
         let Target { config, seen_as, .. } = &*self.target;
         let listen = config.listen.as_ref().and(match config.mode {
             ClientAddress::ProxyProtocol | ClientAddress::Headers => None,
@@ -209,7 +241,7 @@ impl Forwarder {
     }
 
     /// Starts to accept and forward connections, until the command is about to exit.
-    pub(crate) fn start(self) {
+    pub fn start(self) {
         let Forwarder { listeners, target } = self;
         for (listener, port) in listeners.into_iter().zip(&target.ports) {
             tokio::spawn(target.clone().serve(listener, port.clone(), target.drain.open.subscribe()));
@@ -508,7 +540,7 @@ impl Target {
 }
 
 /// The header of the PROXY protocol for a connection that this process has opened.
-pub(crate) fn proxy_header(stream: &TcpStream) -> io::Result<String> {
+pub fn proxy_header(stream: &TcpStream) -> io::Result<String> {
     let Endpoints { source, destination } = Endpoints::of(stream)?;
     Ok(Endpoints { source: destination, destination: source }.proxy_header())
 }
