@@ -1,7 +1,7 @@
 //! The change feed's files and forwarded statements, against golden files: see `tests/golden/golden.rs`.
 
 #[path = "../../../../tests/golden/golden.rs"]
-mod files;
+pub(crate) mod files;
 
 use crate::feed::{segment, store};
 use crate::sql::forward as statements;
@@ -17,7 +17,7 @@ const ID: TxnId = TxnId([0xa1; 16]);
 
 #[test]
 fn golden_change_feed() {
-    use segment::RecordKind::{Changes, LargeUpdates, Renamed, Truncated, Version1, View};
+    use segment::RecordKind::{Changes, LargeRows, Renamed, Truncated, Version1, View};
     let last = segment::FeedRecord { index: 77, time: 1_777_630_830_123, ..Default::default() };
     let part = |kind, other: &str, events: &[u8]| segment::FeedRecord {
         more: true,
@@ -37,7 +37,7 @@ fn golden_change_feed() {
         part(Truncated, "new", b""),
         last.clone(),
     ];
-    let large = part(LargeUpdates, "", tagged);
+    let large = part(LargeRows, "", tagged);
     let location = segment::RecordLocation { file: 3, offset: 1 << 20 };
     assert_eq!(large.reference(location).location().unwrap(), location);
     let third = vec![large.reference(location), last.clone()];

@@ -36,8 +36,8 @@ fn new_event_array() -> Json {
     events
 }
 
-fn is_large_update(change: &Change) -> bool {
-    change.after.is_some() && change.before.as_ref().is_some_and(|row| row.size() >= LARGE_ROW_BYTES)
+fn has_large_row(change: &Change) -> bool {
+    change.before.iter().chain(&change.after).any(|row| row.size() >= LARGE_ROW_BYTES)
 }
 
 impl Events {
@@ -106,8 +106,8 @@ impl Events {
     ) -> io::Result<()> {
         let events = match pair.renamed_from() {
             Some(old) => self.buffer_for(RecordKind::Renamed, name(pair), old, sink)?,
-            None if change.is_some_and(is_large_update) => {
-                self.buffer_for(RecordKind::LargeUpdates, name(pair), "", sink)?
+            None if change.is_some_and(has_large_row) => {
+                self.buffer_for(RecordKind::LargeRows, name(pair), "", sink)?
             }
             None => self.buffer_for(RecordKind::Changes, name(pair), "", sink)?,
         };

@@ -17,7 +17,7 @@
 //! Each transaction has at least one record, even if no row has changed. A record has events of one table, so
 //! that readers can skip tables.
 //!
-//! A reference has two u64 in place of events: the number of a file of [large updates](super::store::large), and an
+//! A reference has two u64 in place of events: the number of a file of [large rows](super::store::large), and an
 //! offset in it.
 //!
 //! Version 2 has no references. The records of version 1 are those of kind 0. They have one name, whose length is a u16,
@@ -49,13 +49,13 @@ pub(crate) enum RecordKind {
     View = 3,
     /// Marks the preceding `View` records as incomplete: rows are missing.
     Truncated = 4,
-    /// `Changes` that are updates of large rows. These are stored outside the segments.
-    LargeUpdates = 5,
-    /// Takes the place of a `LargeUpdates` record in a segment.
+    /// `Changes` that are changes of large rows. These are stored outside the segments.
+    LargeRows = 5,
+    /// Takes the place of a `LargeRows` record in a segment.
     Reference = 6,
 }
 
-/// Where a `LargeUpdates` record is stored.
+/// Where a `LargeRows` record is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordLocation {
     pub(crate) file: u64,
@@ -167,8 +167,8 @@ impl FeedRecord {
     pub(super) fn parse(mut bytes: Vec<u8>) -> Option<FeedRecord> {
         let number = |at: usize| Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
         let (index, time, flags) = (number(0)?, number(8)?, *bytes.get(16)?);
-        use RecordKind::{Changes, LargeUpdates, Reference, Renamed, Truncated, Version1, View};
-        let kinds = [Version1, Changes, Renamed, View, Truncated, LargeUpdates, Reference];
+        use RecordKind::{Changes, LargeRows, Reference, Renamed, Truncated, Version1, View};
+        let kinds = [Version1, Changes, Renamed, View, Truncated, LargeRows, Reference];
         let kind = *kinds.get(usize::from(flags >> 1))?;
         let mut at = FIXED_FIELDS_LEN;
         let mut name = |width: usize| {

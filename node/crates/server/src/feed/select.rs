@@ -51,7 +51,7 @@ impl FeedFilter {
         let FeedRecord { index, table, other, .. } = record;
         let renamed = |old: &str| SelectError::Renamed { index: *index, old: old.into(), new: table.clone() };
         Ok(match record.kind {
-            RecordKind::Changes | RecordKind::LargeUpdates => self.wants(table),
+            RecordKind::Changes | RecordKind::LargeRows => self.wants(table),
             RecordKind::Reference => {
                 return Err(io::Error::other("the change feed has an unresolved reference").into());
             }

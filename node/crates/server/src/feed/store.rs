@@ -2,7 +2,8 @@
 //! removed and the feed restarts.
 //!
 //! Before a write would exceed the size limit, the oldest segments are removed, whichever database they belong to. But
-//! [large updates](large) go first while they take over half of the limit. The limit is lower on a nearly full disk.
+//! [large rows](large) go first while they take over half of the limit. Those of the last transaction that has any may take up to
+//! seven eighths, so that readers who keep up get them. The limit is lower on a nearly full disk.
 
 pub(super) mod large;
 mod log;
@@ -93,15 +94,17 @@ struct FeedsState {
     purged: u64,
 }
 
-/// What a writer needs beyond the files' complete transactions and large updates.
+/// What a writer needs beyond the files' complete transactions and large rows.
 #[derive(Clone, Copy, Debug, Default)]
 struct Demand {
     /// The feed whose last segment is being written, and must stay.
     writing: Option<DbId>,
     /// Bytes in that segment.
     segment: u64,
-    /// Bytes of a large update.
+    /// Bytes of a large row.
     large: u64,
+    /// The entry of that row.
+    large_index: Option<u64>,
 }
 
 /// The feeds in `/status`.
@@ -353,14 +356,19 @@ impl Feeds {
                 return true;
             }
             let with_segments = all.iter().filter(|log| log.segment_bytes() > 0 && !is_spared(log));
-            if large <= capacity / 2
+            let with_large = all.iter().filter(|log| log.large.end_of_first().is_some());
+            let oldest_large = with_large.min_by_key(|log| log.large.end_of_first());
+            let last_index =
+                demand.large_index.or(all.iter().filter_map(|log| log.large.end_of_last()).max());
+            let has_earlier_large = oldest_large.is_some_and(|log| log.large.end_of_first() < last_index);
+            let share = if has_earlier_large { capacity / 2 } else { capacity - capacity / 8 };
+            if large <= share
                 && let Some(log) = with_segments.min_by_key(|log| log.oldest_after_trim())
             {
                 log.remove_first(&mut lock(&log.files));
                 continue;
             }
-            let with_large = all.iter().filter(|log| log.large.end_of_first().is_some());
-            let Some(log) = with_large.min_by_key(|log| log.large.end_of_first()) else { return false };
+            let Some(log) = oldest_large else { return false };
             log.large.remove_first(log.start_of_segments());
         }
     }

@@ -237,7 +237,7 @@ impl Tail {
                             seek(from, self.at)?;
                             // The record may have been trimmed just now.
                             if self.oldest_if_trimmed(&skips).is_none() {
-                                self.log.discard_through(segment.first, &format!("a large update: {error}"));
+                                self.log.discard_through(segment.first, &format!("a large row: {error}"));
                             }
                             continue;
                         }

@@ -1,13 +1,13 @@
-//! The updates of large rows, which a feed keeps apart from its other changes.
+//! The changes of large rows, which a feed keeps apart from its other changes.
 //!
-//! An update has the whole row twice, so changing a few bytes of a 6 MB BLOB takes 16 MB. Such records would soon displace
-//! all others. So they go to files of their own, which can be removed early, and the segment gets a reference. Removing
+//! An update has the whole row twice, so changing a few bytes of a 6 MB BLOB takes 16 MB, and its insert takes 8 MB even if
+//! it has only zeros. Such records would soon displace all others. So they go to files of their own, which can be removed early, and the segment gets a reference. Removing
 //! such a file concerns only the readers of its tables.
 //!
 //! | file | content |
 //! |---|---|
 //! | `NUMBER.large` | records as in a segment, without a header. `NUMBER` has 16 hexadecimal digits |
-//! | `trimmed` | a JSON object: for each table that has lost updates, the entry of the last of them |
+//! | `trimmed` | a JSON object: for each table that has lost changes, the entry of the last of them |
 //!
 //! The order of writes keeps both true after a crash. A record is synced before its reference is written, and `trimmed` is
 //! replaced before a file is removed. A restarted node begins a new file, so no record follows a torn one. If a reference
@@ -28,14 +28,14 @@ const TRIMMED_FILE: &str = "trimmed";
 /// Enough of a record for the name of its table, unless that is unusually long.
 const BEGINNING_BYTES: usize = 512;
 
-/// For each table, the entry of its last update.
-type LastUpdates = BTreeMap<String, u64>;
+/// For each table, the entry of its last change.
+type LastChanges = BTreeMap<String, u64>;
 
 #[derive(Debug, Default)]
 struct LargeFile {
     number: u64,
     bytes: u64,
-    tables: LastUpdates,
+    tables: LastChanges,
     /// Whether this process has created the file, and so may append to it.
     is_own: bool,
 }
@@ -46,9 +46,9 @@ impl LargeFile {
     }
 }
 
-/// The large updates of one feed. Only the thread that writes the feeds changes them.
+/// The large rows of one feed. Only the thread that writes the feeds changes them.
 #[derive(Debug)]
-pub(in crate::feed) struct LargeUpdates {
+pub(in crate::feed) struct LargeRows {
     directory: PathBuf,
     state: Mutex<State>,
 }
@@ -58,7 +58,7 @@ struct State {
     /// Oldest first.
     files: VecDeque<LargeFile>,
     next_number: u64,
-    trimmed: LastUpdates,
+    trimmed: LastChanges,
 }
 
 /// A record that a reference leads to.
@@ -70,13 +70,13 @@ pub(in crate::feed) struct LargeRecord {
     pub(in crate::feed) length: usize,
 }
 
-impl LargeUpdates {
-    pub(super) fn new(directory: &Path) -> LargeUpdates {
-        LargeUpdates { directory: directory.to_owned(), state: Mutex::default() }
+impl LargeRows {
+    pub(super) fn new(directory: &Path) -> LargeRows {
+        LargeRows { directory: directory.to_owned(), state: Mutex::default() }
     }
 
     /// Finds the files of a feed whose last transaction is the entry `end`.
-    pub(super) fn open(directory: &Path, end: u64) -> io::Result<LargeUpdates> {
+    pub(super) fn open(directory: &Path, end: u64) -> io::Result<LargeRows> {
         let mut numbers = Vec::new();
         for entry in read_dir(directory)? {
             let name = entry?.file_name();
@@ -84,17 +84,17 @@ impl LargeUpdates {
             numbers.extend(u64::from_str_radix(digits, 16));
         }
         numbers.sort_unstable();
-        let large = LargeUpdates::new(directory);
+        let large = LargeRows::new(directory);
         let mut state = State::default();
         for number in numbers {
             state.files.push_back(large.scan(number, end)?);
             state.next_number = number.saturating_add(1);
         }
         state.trimmed = match std::fs::read(directory.join(TRIMMED_FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => LastUpdates::new(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => LastChanges::new(),
             content => serde_json::from_slice(&content?)?,
         };
-        Ok(LargeUpdates { state: Mutex::new(state), ..large })
+        Ok(LargeRows { state: Mutex::new(state), ..large })
     }
 
     /// Finds the tables of a file. No reference leads to a torn record, or to one after the entry `end`.
@@ -127,7 +127,12 @@ impl LargeUpdates {
         lock(&self.state).files.front().map(LargeFile::last_index)
     }
 
-    /// The last entry that has lost an update which the reader doesn't skip, or 0.
+    /// The last entry in any file.
+    pub(super) fn end_of_last(&self) -> Option<u64> {
+        lock(&self.state).files.back().map(LargeFile::last_index)
+    }
+
+    /// The last entry that has lost a change which the reader doesn't skip, or 0.
     pub(super) fn trimmed_through(&self, skips: impl Fn(&FeedRecord) -> bool) -> u64 {
         let mut through = 0;
         for (table, index) in &lock(&self.state).trimmed {
@@ -139,7 +144,7 @@ impl LargeUpdates {
         through
     }
 
-    /// Whether the transaction of this record has already lost an update of the same table.
+    /// Whether the transaction of this record has already lost a change of the same table.
     pub(super) fn is_trimmed(&self, record: &FeedRecord) -> bool {
         lock(&self.state).trimmed.get(&record.table).is_some_and(|index| *index >= record.index)
     }
@@ -180,8 +185,8 @@ impl LargeUpdates {
         }
     }
 
-    /// Records that these updates are lost. Forgets the losses up to the entry `oldest`, where the segments begin.
-    pub(super) fn record_trimmed(&self, lost: LastUpdates, oldest: u64) {
+    /// Records that these changes are lost. Forgets the losses up to the entry `oldest`, where the segments begin.
+    pub(super) fn record_trimmed(&self, lost: LastChanges, oldest: u64) {
         let mut state = lock(&self.state);
         for (table, index) in lost {
             let last = state.trimmed.entry(table).or_default();
@@ -212,7 +217,7 @@ impl LargeRecord {
 }
 
 fn corrupt() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "a file of large updates is corrupt")
+    io::Error::new(io::ErrorKind::InvalidData, "a file of large rows is corrupt")
 }
 
 /// The length and checksum of the record at `offset`, if a file of `file_bytes` has all of it.

@@ -115,18 +115,6 @@ impl Site {
         assert!(expected.next().is_none(), "changes are missing");
         Ok(())
     }
-
-    /// The entry after which the small changes of all databases take a tenth of the limit.
-    fn recent_entry(&self) -> u64 {
-        let mut bytes = 0;
-        for (_, record) in self.written.iter().rev() {
-            bytes += 50 + if record.table == "small" { record.events.len() as u64 } else { 0 };
-            if bytes > LIMIT / 10 {
-                return record.index;
-            }
-        }
-        0
-    }
 }
 
 #[test]
@@ -138,8 +126,8 @@ fn the_limit_holds_and_readers_get_all_changes_or_a_refusal() {
         let parts: Vec<_> = (0..=rng.below(3))
             .map(|_| match rng.below(20) {
                 0 => (RecordKind::Changes, rng.below(LIMIT / 8)),
-                1 => (RecordKind::LargeUpdates, rng.below(2 * LIMIT)),
-                2..8 => (RecordKind::LargeUpdates, rng.below(LIMIT / 4)),
+                1 => (RecordKind::LargeRows, rng.below(2 * LIMIT)),
+                2..8 => (RecordKind::LargeRows, rng.below(LIMIT / 4)),
                 _ => (RecordKind::Changes, rng.below(3000)),
             })
             .collect();
@@ -149,8 +137,7 @@ fn the_limit_holds_and_readers_get_all_changes_or_a_refusal() {
             1..4 => site.flush(),
             _ => continue,
         }
-        let recent = site.recent_entry().max(id.0);
-        assert_eq!(site.read(id, recent, &["small"]), Ok(()), "after entry {recent}");
+        assert_eq!(site.read(id, site.index - 1, &["small"]), Ok(()), "entry {}", site.index);
         for tables in [&[][..], &["small"], &["LARGE"]] {
             if let Err(oldest) = site.read(id, id.0 + rng.below(site.index), tables) {
                 assert_eq!(site.read(id, oldest, tables), Ok(()));
@@ -177,16 +164,28 @@ fn a_burst_of_large_transactions_keeps_the_last_ones() {
 }
 
 #[test]
-fn large_updates_get_all_the_room_that_other_changes_leave() {
+fn large_rows_get_all_the_room_that_other_changes_leave() {
     let (mut site, [id, other]) = (Site::new(), DATABASES);
     site.commit(other, &[(RecordKind::Changes, 100)]);
     for _ in 0..20 {
-        site.commit(id, &[(RecordKind::Changes, 100), (RecordKind::LargeUpdates, LIMIT / 5)]);
+        site.commit(id, &[(RecordKind::Changes, 100), (RecordKind::LargeRows, LIMIT / 5)]);
     }
     site.restart();
     assert_eq!(site.read(id, id.0, &["large"]), Err(site.index - 4));
     assert_eq!(site.read(id, site.index - 4, &[]), Ok(()));
     assert_eq!((site.read(id, id.0, &["small"]), site.read(other, other.0, &[])), (Ok(()), Ok(())));
+}
+
+/// Regression: old changes kept their half of the limit, so a reader that was up to date lost its place.
+#[test]
+fn the_large_rows_of_the_last_transaction_displace_old_changes() {
+    let (mut site, id) = (Site::new(), DATABASES[0]);
+    (0..100).for_each(|_| _ = site.commit(id, &[(RecordKind::Changes, LIMIT / 50)]));
+    let large = site.commit(id, &[(RecordKind::LargeRows, LIMIT / 10); 8]);
+    (0..10).for_each(|_| _ = site.commit(id, &[(RecordKind::Changes, LIMIT / 200)]));
+    site.flush();
+    site.feeds.trim();
+    assert_eq!(site.read(id, large - 1, &[]), Ok(()));
 }
 
 /// Regression: after a restart, the files of an idle database didn't count until it was used.
@@ -200,12 +199,12 @@ fn the_limit_includes_idle_databases_after_a_restart() {
 }
 
 #[test]
-fn a_missing_or_corrupt_large_update_is_never_skipped() {
+fn a_missing_or_corrupt_large_row_is_never_skipped() {
     let corrupt: fn(&Path) = |file| std::fs::write(file, [7; 2000]).unwrap();
     let remove: fn(&Path) = |file| std::fs::remove_file(file).unwrap();
     for inject in [corrupt, remove] {
         let (mut site, id) = (Site::new(), DATABASES[0]);
-        site.commit(id, &[(RecordKind::LargeUpdates, 1000)]);
+        site.commit(id, &[(RecordKind::LargeRows, 1000)]);
         site.flush();
         inject(&site.log(id).large.path(0));
         site.restart();

@@ -6,7 +6,7 @@
 //! Changes are written immediately, and synced before checkpoints and every second. When the files are opened, an
 //! incomplete transaction at the end is truncated; the Raft log still has it.
 
-use super::large::LargeUpdates;
+use super::large::LargeRows;
 use crate::feed::segment::{FeedRecord, HEADER, PREFIX, VERSION, header, header_of_version};
 use quire_node_core::command::DbId;
 use quire_node_util::files::remove_if_there;
@@ -57,7 +57,7 @@ pub(crate) struct FeedLog {
     pub(crate) id: DbId,
     pub(super) directory: PathBuf,
     pub(super) files: Mutex<FeedSegments>,
-    pub(in crate::feed) large: LargeUpdates,
+    pub(in crate::feed) large: LargeRows,
     pub(super) end: watch::Sender<FeedEnd>,
     pub(in crate::feed) readers: AtomicUsize,
 }
@@ -81,7 +81,7 @@ pub(super) struct FeedSegments {
 }
 
 impl FeedLog {
-    fn new(id: DbId, directory: &Path, files: FeedSegments, large: LargeUpdates, end: FeedEnd) -> FeedLog {
+    fn new(id: DbId, directory: &Path, files: FeedSegments, large: LargeRows, end: FeedEnd) -> FeedLog {
         let (directory, end) = (directory.to_owned(), watch::Sender::new(end));
         FeedLog { id, directory, files: Mutex::new(files), large, end, readers: AtomicUsize::new(0) }
     }
@@ -91,7 +91,7 @@ impl FeedLog {
         let _ = remove_dir_all(directory);
         let files = FeedSegments { oldest: first, all: VecDeque::new() };
         let end = FeedEnd { index: first, time: 0, reason: None };
-        FeedLog::new(id, directory, files, LargeUpdates::new(directory), end)
+        FeedLog::new(id, directory, files, LargeRows::new(directory), end)
     }
 
     /// Finds the changes that were stored before the node last stopped, if there are any.
@@ -125,7 +125,7 @@ impl FeedLog {
         {
             end.time = earlier.time;
         }
-        let large = LargeUpdates::open(directory, end.index)?;
+        let large = LargeRows::open(directory, end.index)?;
         Ok(Some(FeedLog::new(id, directory, FeedSegments { oldest, all }, large, end)))
     }
 
@@ -175,7 +175,7 @@ impl FeedLog {
         let _ = remove_if_there(&path).inspect_err(|error| warn!("{}: {error}", path.display()));
     }
 
-    /// Removes the files of large updates whose segments are gone.
+    /// Removes the files of large rows whose segments are gone.
     pub(super) fn remove_unreferenced(&self) {
         let oldest = self.start_of_segments();
         while self.large.end_of_first().is_some_and(|end| end <= oldest) {

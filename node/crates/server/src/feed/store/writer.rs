@@ -23,7 +23,7 @@ pub(in crate::feed) struct FeedWriter {
     log: Arc<FeedLog>,
     pub(in crate::feed) feeds: Arc<Feeds>,
     file: Option<(u64, File)>,
-    /// The file of large updates that has yet to be synced.
+    /// The file of large rows that has yet to be synced.
     large: Option<UnsyncedFile>,
     /// Buffered records.
     buffer: Vec<u8>,
@@ -62,7 +62,7 @@ impl FeedWriter {
 
     /// Adds a part of a transaction.
     pub(in crate::feed) fn add(&mut self, record: &FeedRecord) -> io::Result<()> {
-        if record.kind == RecordKind::LargeUpdates {
+        if record.kind == RecordKind::LargeRows {
             let location = self.write_large(record)?;
             record.reference(location).encode(&mut self.buffer)?;
         } else {
@@ -104,7 +104,7 @@ impl FeedWriter {
                 self.feeds.make_space(Demand {
                     writing: Some(self.log.id),
                     segment: length as u64,
-                    large: 0,
+                    ..Demand::default()
                 });
             }
         }
@@ -133,7 +133,7 @@ impl FeedWriter {
     /// Makes room for the buffer, which has only records of the transaction that the segment ends with.
     fn make_space_for_transaction(&self) -> io::Result<()> {
         let segment = self.at - self.committed + self.buffer.len() as u64;
-        if self.feeds.make_space(Demand { writing: Some(self.log.id), segment, large: 0 }) {
+        if self.feeds.make_space(Demand { writing: Some(self.log.id), segment, ..Demand::default() }) {
             return Ok(());
         }
         Err(io::Error::other("a transaction's changes exceed --changes-mib or the available disk space"))
@@ -151,7 +151,7 @@ impl FeedWriter {
         Ok(())
     }
 
-    /// Stores a record of large updates. Without room for it, only the readers of its table lose their place.
+    /// Stores a record of large rows. Without room for it, only the readers of its table lose their place.
     fn write_large(&mut self, record: &FeedRecord) -> io::Result<RecordLocation> {
         self.check_not_ended()?;
         let log = self.log.clone();
@@ -164,6 +164,7 @@ impl FeedWriter {
             writing: self.is_in_transaction().then_some(log.id),
             segment: self.at - self.committed,
             large: bytes.len() as u64,
+            large_index: Some(record.index),
         };
         if !self.feeds.take_headroom(demand.large) && !self.feeds.make_space(demand) {
             log.large.record_trimmed([(record.table.clone(), record.index)].into(), log.start_of_segments());
