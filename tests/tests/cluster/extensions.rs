@@ -238,7 +238,9 @@ fn only_a_database_that_uses_an_extension_gets_its_tables() {
     twins.write(&["SELECT note('first')"]);
     ok(address, "/db/execute?db=unused", r#"["PRAGMA recursive_triggers = ON", "SELECT note('first')"]"#);
     ok(address, "/db/load?db=script", "SELECT note('first')");
-    for database in ["main", "unused", "script"] {
+    ok(address, "/db/load?db=deleted", "DELETE FROM notes; SELECT note('first')");
+    ok(address, "/db/load?db=qualified", "INSERT INTO main.notes(body) VALUES ('first')");
+    for database in ["main", "unused", "script", "deleted", "qualified"] {
         twins.assert_same(&format!("db={database}"), "SELECT body FROM notes");
     }
     twins.assert_dump_is_same("SELECT body FROM notes");

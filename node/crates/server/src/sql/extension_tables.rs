@@ -16,7 +16,7 @@ pub(crate) fn missing(connection: &Connection, sql: &[u8]) -> Result<Vec<&'stati
     Ok(missing)
 }
 
-/// Whether SQL calls a function of the extension, names one of its modules, or inserts into one of its tables.
+/// Whether SQL calls a function of the extension, names one of its modules, or reads or writes one of its tables.
 fn uses(sql: &[u8], extension: &Extension) -> bool {
     let mut previous = Word::Symbol(b';');
     let (mut is_definition, mut is_trigger) = (false, false);
@@ -32,7 +32,7 @@ fn uses(sql: &[u8], extension: &Extension) -> bool {
                 !is_definition && matches!(previous, Word::Plain(_)) && extension.provides(&previous.name())
             }
             _ if previous.is("using") => extension.provides(&word.name()),
-            _ if previous.is("into") => !is_definition && extension.creates(&word.name()),
+            _ if precedes_table(previous) => !is_definition && extension.creates(&word.name()),
             _ => false,
         };
         if is_use {
@@ -41,6 +41,10 @@ fn uses(sql: &[u8], extension: &Extension) -> bool {
         previous = word;
     }
     false
+}
+
+fn precedes_table(word: Word<'_>) -> bool {
+    word == Word::Symbol(b'.') || ["into", "from", "join", "update"].iter().any(|keyword| word.is(keyword))
 }
 
 /// Whether the statement creates an object of an extension that the database already has. The dump of a database with
