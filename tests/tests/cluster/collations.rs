@@ -38,11 +38,19 @@ fn no_command_sorts_the_apps_keys_by_the_nodes_collation() {
     open_as_app(&path("small.db")).execute_batch(&format!("PRAGMA page_size = 1024; {USERS}")).unwrap();
     refuse(&["restore", &path("small.db"), "--force"]);
     refuse(&["backup", &path("vacuumed.db"), "--vacuum"]);
+    succeed(&["backup", &path("app.sql"), "--format", "sql"]);
+    refuse(&["restore", &path("app.sql"), "--force"]);
+    open_as_app(&path("loaded.db"))
+        .execute_batch(&std::fs::read_to_string(path("app.sql")).unwrap())
+        .unwrap();
+    succeed(&["restore", &path("loaded.db"), "--force"]);
 
     let deleted = post(address, "/db/execute?db=app&raft_index", &json!(["DELETE FROM users"]).to_string());
     let index = deleted.json()["raft_index"].as_u64().unwrap();
     let (mistake, before) = (index.to_string(), (index - 1).to_string());
     refuse(&["undo", &mistake, "--yes", "--skip-checks"]);
+    succeed(&["backup", &path("earlier.sql"), "--format", "sql", "--at", &before]);
+    refuse(&["restore", &path("earlier.sql"), "--force"]);
     refuse(&["db", "revert", "--table", "users", "--at", &before, "--yes"]);
     let count = post(address, "/db/query?db=app", &json!(["SELECT count(*) FROM users"]).to_string());
     assert_eq!(count.json()["results"][0]["values"], json!([[0]]));

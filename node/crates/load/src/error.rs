@@ -106,6 +106,13 @@ pub enum ScriptError {
         /// The line of the `ROLLBACK`.
         line: u64,
     },
+    /// The script is a dump, and this index or generated column differs from that of the original database.
+    #[error(
+        "{0} would differ from the original, as the node doesn't compare text or compute values as the app did. Load the \
+         dump into a file with the app's own SQLite and extensions, and restore that file. To accept the node's results \
+         instead, delete the dump's lines that begin with `-- quire-checksum`"
+    )]
+    Mismatch(String),
     /// The script was cancelled or timed out.
     #[error("line {line}: {why}")]
     Stopped {

@@ -3,9 +3,10 @@
 //!
 //! Unlike `.dump`, this module writes text that isn't UTF-8 or contains a NUL as `CAST(X'…' AS TEXT)`, so that its
 //! bytes are preserved, and it keeps `user_version` and `application_id`. It also keeps every rowid, as virtual tables
-//! refer to them: a row names its rowid wherever a load would give it another.
+//! refer to them: a row names its rowid wherever a load would give it another. Comments at its end let a load check the
+//! indexes and generated columns that it has computed (`revert/checksums.rs`).
 
-use super::revert::shadow_tables;
+use super::revert::{checksum_comments, shadow_tables};
 use crate::sql::splitter::Splitter;
 use quire_node_util::extensions::{self, with_hint};
 use quire_node_util::keywords::identifier;
@@ -79,7 +80,7 @@ pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) ->
             }
         }
     }
-    let mut writable = false;
+    let (mut writable, mut checksums) = (false, String::new());
     // `sqlite_sequence` comes last, as inserts into the other tables would change it.
     let tables_in_order = "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql IS NOT NULL \
                  ORDER BY tbl_name = 'sqlite_sequence', rowid";
@@ -118,6 +119,7 @@ pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) ->
             continue;
         } else {
             write_definition(&name, &sql, out)?;
+            checksums += &checksum_comments(connection, &name)?;
         }
         write_rows(connection, &name, out)?;
     }
@@ -132,7 +134,7 @@ pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) ->
     if writable {
         out.write_all(b"PRAGMA writable_schema=OFF;\n")?;
     }
-    Ok(out.write_all(b"COMMIT;\n")?)
+    Ok(writeln!(out, "{checksums}COMMIT;")?)
 }
 
 /// Reads a name and a statement from each row. The statement may have text in any encoding.

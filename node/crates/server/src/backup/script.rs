@@ -9,6 +9,7 @@
 //! Text may be in any encoding that SQLite's shell accepts without conversion, and in UTF-16 with a byte-order mark
 //! ([`quire_node_util::text`]).
 
+use crate::backup::revert::ExpectedChecksums;
 use crate::sql::ffi::{Failed, execute};
 use crate::sql::nesting::{self, Nesting, TxnEffect};
 use crate::sql::splitter::Splitter;
@@ -81,12 +82,13 @@ pub(crate) fn run_with(
     let attached = forbid_attach(connection).map_err(failed("beginning"))?;
     stop.watch(connection).map_err(failed("beginning"))?;
 
-    let nesting = Nesting::default();
+    let (nesting, mut checksums) = (Nesting::default(), ExpectedChecksums::default());
     let has_commit = Runner {
         connection,
         log: &log,
         stop,
         nesting,
+        checksums: &mut checksums,
         end: None,
         was_left_empty: false,
         text: Vec::new(),
@@ -97,6 +99,9 @@ pub(crate) fn run_with(
 
     let none = None::<fn(AuthContext<'_>) -> Authorization>;
     connection.authorizer(none).map_err(failed("committing"))?;
+    if let Some(object) = checksums.find_mismatch(connection).map_err(failed("checking the indexes"))? {
+        return Err(ScriptError::Mismatch(object));
+    }
     connection.progress_handler(0, None::<fn() -> bool>).map_err(failed("committing"))?;
     // Restore the limit, as the caller may run VACUUM, which attaches a file.
     connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, attached).map_err(failed("committing"))?;
@@ -108,6 +113,7 @@ struct Runner<'a> {
     log: &'a Mutex<AuthorizerLog>,
     stop: &'a Stop,
     nesting: Nesting,
+    checksums: &'a mut ExpectedChecksums,
     /// The last `COMMIT` or `ROLLBACK`, and its line.
     end: Option<(TxnEffect, u64)>,
     /// Whether the last `ROLLBACK` left no table.
@@ -169,6 +175,7 @@ impl Runner<'_> {
         {
             return Err(ScriptError::RolledBack { line });
         }
+        self.checksums.read(&self.text);
         // A short statement may end before SQLite calls the progress handler.
         if let Some(why) = self.stop.reason() {
             return Err(self.stopped(why));

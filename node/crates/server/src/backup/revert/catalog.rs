@@ -7,8 +7,9 @@ use quire_node_util::keywords::identifier;
 use rusqlite::{Connection, Error, OptionalExtension as _, Result, ffi};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
-use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::hash::{Hash, Hasher as _};
 use std::ops::Range;
+use xxhash_rust::xxh3::Xxh3Default;
 
 /// A set of table names. SQLite ignores their ASCII case.
 #[derive(Clone, Debug, Default)]
@@ -140,7 +141,7 @@ pub(super) fn values(row: &rusqlite::Row<'_>, columns: Range<usize>) -> Result<V
 }
 
 pub(super) fn hash(value: impl Hash) -> u64 {
-    let mut hasher = DefaultHasher::new();
+    let mut hasher = Xxh3Default::new();
     value.hash(&mut hasher);
     hasher.finish()
 }

@@ -184,6 +184,21 @@ fn passes(result: Result<bool>) -> Result<bool> {
     }
 }
 
+/// Hashes of something that is derived from a table's rows, as it is stored.
+pub(super) struct Checksum {
+    pub(super) object: String,
+    /// Of its definition, and of the values that it is derived from.
+    pub(super) input: u64,
+    pub(super) result: u64,
+}
+
+/// The checksums of a table's indexes and generated columns that depend on a collation or a function.
+pub(super) fn checksums(db: &Connection, table: &str) -> Result<Vec<Checksum>> {
+    let mut all = Derived::list(db, MAIN, table)?;
+    all.dedup_by_key(|derived| derived.describe());
+    all.iter().filter_map(|derived| derived.checksum(db).transpose()).collect()
+}
+
 /// Something that SQLite derives from the rows of a table, in one state.
 struct Derived {
     schema: &'static str,
@@ -342,6 +357,45 @@ impl Derived {
         Ok(false)
     }
 
+    /// Returns `None` if a dump has the stored data itself, or can't keep what that depends on.
+    fn checksum(&self, db: &Connection) -> Result<Option<Checksum>> {
+        let (object, mut result) = (self.describe(), 0_u64);
+        let mut input = hash((&object, &self.table.sql));
+        match &self.kind {
+            Kind::Tokens(_) => return Ok(None),
+            Kind::Column { name, expression } => {
+                self.for_each_row(db, expression, &identifier(name), |_, row, value| {
+                    input = input.wrapping_add(row);
+                    result = result.wrapping_add(hash((row, value)));
+                })?;
+            }
+            Kind::Order(index) | Kind::Entries(index) => {
+                let has_rowid = index.fields.last().is_some_and(|field| field.column.is_none());
+                if has_rowid && Columns::of(db, self.schema, &self.table.name)?.rowid.is_none() {
+                    return Ok(None);
+                }
+                input = hash((input, &index.sql));
+                self.for_each_row(db, &self.definition_of(index), "NULL", |_, row, _| {
+                    input = input.wrapping_add(row)
+                })?;
+                index.all(db, |entry| {
+                    result = hash((result, hash_key(&entry)));
+                    Ok(true)
+                })?;
+            }
+        }
+        Ok(Some(Checksum { object, input, result }))
+    }
+
+    fn definition_of(&self, index: &StoredIndex) -> String {
+        // The index of a constraint has no SQL of its own.
+        if index.sql.is_empty() {
+            String::from_utf8_lossy(&self.table.sql).into_owned()
+        } else {
+            index.sql.clone()
+        }
+    }
+
     fn for_each_entry(
         &self,
         db: &Connection,
@@ -361,11 +415,7 @@ impl Derived {
                 entries.insert(hash_key(key.iter().map(|at| &entry[*at])), hash(&entry)).is_some();
             Ok(true)
         })?;
-        // The index of a constraint has no SQL of its own.
-        let definition = match index.sql.is_empty() {
-            true => String::from_utf8_lossy(&self.table.sql),
-            false => index.sql.as_str().into(),
-        };
+        let definition = self.definition_of(index);
         self.for_each_row(db, &definition, "NULL", |key, input, _| visit(input, hash(entries.remove(&key))))?;
         Ok(has_duplicates || !entries.is_empty())
     }

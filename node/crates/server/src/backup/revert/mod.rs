@@ -16,10 +16,12 @@
 //! | `virtual_tables` | full-text indexes match their content; shadow tables are never mixed |
 //! | `triggers` | views and triggers still compile; what triggers write |
 //! | `derived` | the node's collations and functions corrupt no index or generated column |
+//! | `checksums` | the same for the load of a dump |
 //! | `catalog` | queries about a schema |
 
 mod catalog;
 mod checks;
+mod checksums;
 mod derived;
 mod foreign_keys;
 mod rows;
@@ -30,6 +32,7 @@ mod triggers;
 mod undo;
 mod virtual_tables;
 
+pub(crate) use checksums::{ExpectedChecksums, checksum_comments};
 pub(crate) use derived::PriorChecks;
 pub(crate) use foreign_keys::{KeyHistory, ParentKey};
 pub(crate) use rows::Undone;
@@ -47,8 +50,8 @@ pub(crate) const UNTIL: &str = "until";
 pub(crate) const MAIN: &str = "main";
 
 const MISMATCH: &str = "the node doesn't compare text or compute values as the app does";
-const MISMATCH_REMEDY: &str = "start the nodes with the same SQLite extensions as the app (--load-extension), revert the \
-    whole database, or let the app copy the rows from a fork";
+const MISMATCH_REMEDY: &str = "revert the whole database, or let the app copy the rows from a fork. If the cause is an \
+    extension rather than SQLite's version, start the nodes with the same SQLite extensions as the app (--load-extension)";
 
 /// Determines which changes the checks accept.
 #[derive(Clone, Debug, Default)]

@@ -4,10 +4,14 @@
 //! `QUIRE_UNDO_CASES=20000` runs more random cases.
 
 use super::*;
+use crate::backup::dump::dump;
+use crate::backup::script;
+use quire_node_load::{ScriptError, Stop};
 use quire_raft::rng::{Rng, seed};
 use rusqlite::ffi;
 use std::cell::Cell;
 use std::ffi::c_int;
+use std::time::Duration;
 
 const DEFAULT_CASES: u64 = 250;
 
@@ -103,6 +107,44 @@ fn a_change_that_avoids_the_difference_is_accepted() {
             "(5, 'ok')"
         );
     }
+}
+
+/// Regression: the load built the indexes for the node, so the app found only some of its rows.
+#[test]
+fn a_dump_loads_only_where_it_gives_what_the_app_had_stored() {
+    let load = |script: &str, node: fn(&Connection)| {
+        let mut db = Connection::open_in_memory().unwrap();
+        node(&db);
+        script::run(&mut db, script.as_bytes(), &Stop::after(Duration::from_secs(600)))
+    };
+    for table in TABLES {
+        for (app, node) in [(use_unicode as fn(&_), use_builtins as fn(&_)), (use_builtins, use_unicode)] {
+            let dump_of = |setup: &str| {
+                let history = history(app, node, &format!("{table}; {ROWS}; {setup}"));
+                let (db, mut script) = (History::connect(&history.dir), Vec::new());
+                node(&db);
+                dump(&db, &[], &mut script).unwrap();
+                String::from_utf8(script).unwrap()
+            };
+            let script = dump_of("DELETE FROM t WHERE id = 1");
+            for script in [&script, &script.replace('\n', "\r\n")] {
+                assert!(matches!(load(script, node), Err(ScriptError::Mismatch(_))), "{script}");
+            }
+            load(&script, app).unwrap();
+            load(&script.replace("'Bob'", "'Zoe'"), app).unwrap();
+            load(&dump_of("DELETE FROM t WHERE id > 2"), node).unwrap();
+        }
+    }
+}
+
+/// Another hash would turn the check off for all existing dumps.
+#[test]
+fn the_checksums_of_a_dump_are_stable() {
+    let (db, mut script) = (Connection::open_in_memory().unwrap(), Vec::new());
+    let table = "CREATE TABLE t(a TEXT COLLATE NOCASE UNIQUE, b, c AS (lower(a)) STORED)";
+    db.execute_batch(&format!("{table}; INSERT INTO t VALUES ('X', 1.5), (NULL, x'00')")).unwrap();
+    dump(&db, &[], &mut script).unwrap();
+    crate::golden::files::golden("dump-checksums-1.sql", &script);
 }
 
 /// Regression: the undo of one row blocked the app's writes while it read the whole index.
