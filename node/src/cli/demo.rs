@@ -1,11 +1,11 @@
 //! `quire demo`: starts three nodes on loopback and a stock SQLite app that takes orders, kills the leader in the
 //! middle of a transaction, and verifies the replicas. Needs no root and leaves nothing behind.
 
-use super::app::StockApp;
 use super::client::{list, text};
 use super::local::{LocalCluster, LocalNode, find_extension, scaled_timeout};
 use super::print_line;
 use super::progress::style;
+use super::stock_app::StockApp;
 use super::verify;
 use crate::args::DemoArgs;
 use anyhow::{Context as _, bail, ensure};

@@ -1,6 +1,5 @@
 //! The command line.
 
-pub(crate) mod app;
 mod apps;
 mod archive;
 mod archive_key;
@@ -48,6 +47,7 @@ mod service;
 mod settings;
 pub(crate) mod shell;
 pub(crate) mod status;
+pub(crate) mod stock_app;
 mod temp_dir;
 mod time;
 mod token;
