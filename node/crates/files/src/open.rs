@@ -43,7 +43,7 @@ const TORN_EARLIER: &str =
     "it was stored while it changed, before the app's last start, so it may be damaged or outdated";
 const UNPROTECTED: &str =
     "it is open for writing, and on this file system writes through a memory mapping may be stored late";
-const NO_LEASE: &str = "writes through a memory mapping to other users' files may be stored late; \
+const NO_FILE_LEASE: &str = "writes through a memory mapping to other users' files may be stored late; \
                         run quire run as their owner, or with CAP_LEASE";
 const OVERLAY: &str =
     "on overlayfs, writes through a memory mapping may be stored late once the file is closed; use a volume";
@@ -119,7 +119,7 @@ pub(super) struct OpenFiles {
     pub file_system: FileSystem,
     files: BTreeMap<PathBuf, OpenFileState>,
     /// The files whose lease the kernel has refused for another reason than a writer.
-    without_lease: BTreeSet<PathBuf>,
+    without_file_lease: BTreeSet<PathBuf>,
     last_compared: PathBuf,
     pub recent: RecentFiles,
     pub torn: TornFiles,
@@ -127,9 +127,9 @@ pub(super) struct OpenFiles {
 
 impl OpenFiles {
     pub(super) fn new(root: &Root) -> io::Result<OpenFiles> {
-        let (files, without_lease, last_compared, recent, torn) = Default::default();
+        let (files, without_file_lease, last_compared, recent, torn) = Default::default();
         let file_system = FileSystem::of(&root.tree.directory)?;
-        Ok(OpenFiles { file_system, files, without_lease, last_compared, recent, torn })
+        Ok(OpenFiles { file_system, files, without_file_lease, last_compared, recent, torn })
     }
 
     pub(super) fn get(&self, name: &Path) -> Option<&OpenFileState> {
@@ -185,11 +185,11 @@ impl OpenFiles {
         }
     }
 
-    pub(super) fn set_without_lease(&mut self, name: &Path, is_without: bool) {
+    pub(super) fn set_without_file_lease(&mut self, name: &Path, is_without: bool) {
         if is_without && self.file_system != FileSystem::Other {
-            self.without_lease.insert(name.to_owned());
+            self.without_file_lease.insert(name.to_owned());
         } else {
-            self.without_lease.remove(name);
+            self.without_file_lease.remove(name);
         }
     }
 
@@ -284,8 +284,8 @@ impl OpenFiles {
             FileSystem::Overlay => entries.push(entry(&root.path, OVERLAY)),
             FileSystem::Other => entries.push(entry(&root.path, OTHER_FILE_SYSTEM)),
         }
-        if !self.without_lease.is_empty() {
-            entries.push(entry(&root.path, NO_LEASE));
+        if !self.without_file_lease.is_empty() {
+            entries.push(entry(&root.path, NO_FILE_LEASE));
         }
         for (id, since) in torn {
             let Some(name) = root.index.path_of(*id) else { continue };

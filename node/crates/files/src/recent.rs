@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// How long a lease is postponed. No usual timer has this period, so the lease doesn't meet a timer's next open.
-const LEASE_DELAY: Duration = Duration::from_millis(6300);
+/// How long a file lease is postponed. No usual timer has this period, so the lease doesn't meet a timer's next open.
+const FILE_LEASE_DELAY: Duration = Duration::from_millis(6300);
 /// The limit of each list. A file costs each commit and response a `stat`.
 const MAX_FILES: usize = 8;
 
@@ -27,14 +27,14 @@ pub(super) struct RecentFiles {
 
 impl RecentFiles {
     pub(super) fn add_reopened(&mut self, name: &Path) {
-        self.reopened.retain(|_, closed_at| closed_at.elapsed() < LEASE_DELAY);
+        self.reopened.retain(|_, closed_at| closed_at.elapsed() < FILE_LEASE_DELAY);
         if self.reopened.len() < MAX_FILES || self.reopened.contains_key(name) {
             self.reopened.insert(name.to_owned(), Instant::now());
         }
     }
 
     pub(super) fn is_reopened(&self, name: &Path) -> bool {
-        self.reopened.get(name).is_some_and(|closed_at| closed_at.elapsed() < LEASE_DELAY)
+        self.reopened.get(name).is_some_and(|closed_at| closed_at.elapsed() < FILE_LEASE_DELAY)
     }
 
     /// Returns false if there is no room, or the file isn't known to be unchanged.
@@ -74,7 +74,8 @@ impl RecentFiles {
 
     /// The unchanged files whose lease is due.
     pub(super) fn expired(&self) -> Vec<PathBuf> {
-        let files = self.unchanged.iter().filter(|(_, (_, opened_at))| opened_at.elapsed() >= LEASE_DELAY);
+        let files =
+            self.unchanged.iter().filter(|(_, (_, opened_at))| opened_at.elapsed() >= FILE_LEASE_DELAY);
         files.map(|(name, _)| name.clone()).collect()
     }
 }

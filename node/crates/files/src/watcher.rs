@@ -248,7 +248,7 @@ impl Watcher {
             }
             _ => Some(false),
         };
-        self.open.set_without_lease(name, has_writer.is_none());
+        self.open.set_without_file_lease(name, has_writer.is_none());
         has_writer.unwrap_or(match change {
             ContentChange::Metadata | ContentChange::Scanned => self.counts_as_open(name),
             ContentChange::Written => true,

@@ -104,7 +104,7 @@ pub async fn existed(folder: &Folder, point: PointInTime) -> Result<bool, Archiv
 /// far ahead.
 pub async fn wait_timeout(archive: &Archive, point: PointInTime) -> Result<Option<Duration>, ArchiveError> {
     let Some(manifest) = archive.manifest().await? else { return Ok(None) };
-    let has_writer = manifest.lease_end() > now();
+    let has_writer = manifest.owner_lease_end() > now();
     let is_near = has_writer
         && !matches!(point, PointInTime::Entry(index) if index > manifest.index + MAX_ENTRIES_AHEAD);
     Ok(is_near.then(|| MAX_UPLOAD_DELAY + Duration::from_millis(2 * manifest.interval)))

@@ -195,14 +195,14 @@ impl ArchiveManifest {
     }
 
     /// The duration of the writer's lease. A running writer rewrites the manifest well within this time.
-    pub(crate) fn lease(&self) -> Duration {
+    pub(crate) fn owner_lease(&self) -> Duration {
         2 * (MANIFEST_REFRESH_INTERVAL + Duration::from_millis(self.interval))
     }
 
     /// When the writer's lease expires by its own clock, in milliseconds since 1970. This is only a hint.
-    pub fn lease_end(&self) -> u64 {
+    pub fn owner_lease_end(&self) -> u64 {
         let written = self.writer.as_ref().map(|writer| writer.time).or(self.time).max(self.overwritten_at);
-        written.map_or(0, |time| time.saturating_add(self.lease().as_millis() as u64))
+        written.map_or(0, |time| time.saturating_add(self.owner_lease().as_millis() as u64))
     }
 
     /// The last archived entry of the newest database with this name; `u64::MAX` if its current state isn't

@@ -2,7 +2,7 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `manifest`, `takeover`, `lease` | the manifest, the records that decide who owns the archive, and the owner's lease |
+//! | `manifest`, `takeover`, `owner_lease` | the manifest, the records that decide who owns the archive, and the owner's lease |
 //! | [`witness`] | the objects that decide which of two voters may continue alone |
 //! | `client`, `listing` | the clients of object stores, and resumable listings |
 //! | `multipart`, `open_uploads`, `retry` | uploads to an object store, their cleanup, and retries |
@@ -15,11 +15,11 @@ pub(super) mod content;
 mod directory;
 mod download;
 mod keyring;
-mod lease;
 mod listing;
 mod manifest;
 mod multipart;
 mod open_uploads;
+mod owner_lease;
 mod pacer;
 pub(super) mod reader;
 mod retry;
@@ -27,10 +27,10 @@ mod takeover;
 pub mod witness;
 
 pub use content::Upload;
-pub use lease::LeaseWatch;
 #[cfg(test)]
 pub(crate) use manifest::VERSION;
 pub use manifest::{ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL};
+pub use owner_lease::OwnerLeaseWatch;
 pub use takeover::{Takeover, Takeovers};
 
 use super::format::chain::{ArchiveFiles, File, JOURNAL};

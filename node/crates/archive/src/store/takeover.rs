@@ -268,7 +268,7 @@ mod tests {
             write_late(&archive, &late).await;
             let found = archive.manifest().await.unwrap().unwrap();
             assert_eq!((&found.epochs, found.index), (&new.epochs, new.index));
-            assert!(found.overwritten_at.is_some() && found.lease_end() > new.lease_end());
+            assert!(found.overwritten_at.is_some() && found.owner_lease_end() > new.owner_lease_end());
             let refused = archive.replace_manifest(&late, &late).await;
             assert!(matches!(refused, Err(ArchiveError::ManifestChanged)), "{refused:?}");
             archive.replace_manifest(&new, &new).await.unwrap();

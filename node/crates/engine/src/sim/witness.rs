@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 /// A stalled disk takes longest to detect. This is well below the archive's lease, which a survivor must not wait for.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(20);
 /// The archive's lease and a takeover. A node waits for that lease unless it has met the archive's last writer.
-const LEASE_TAKEOVER_TIMEOUT: Duration = Duration::from_secs(70);
+const OWNER_LEASE_TAKEOVER_TIMEOUT: Duration = Duration::from_secs(70);
 /// Allows for that lease, its extension after an outage of the store, and the uploader's backoff.
 const READY_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a fault waits for a milestone.
@@ -207,7 +207,7 @@ pub(super) async fn black_out(world: &Arc<World>, node: u64) {
     heal(world).await;
     if !has_contended(world, peer_of(node)) {
         return_alone(world, node).await;
-        demand_takeover(world, LEASE_TAKEOVER_TIMEOUT).await;
+        demand_takeover(world, OWNER_LEASE_TAKEOVER_TIMEOUT).await;
     }
     *world.rates.lock().unwrap() = rates;
 }
@@ -217,7 +217,7 @@ async fn return_alone(world: &Arc<World>, node: u64) {
     for id in world.nodes() {
         nemesis::end(world, id, End::Power).await;
     }
-    world.lull(LEASE_TAKEOVER_TIMEOUT);
+    world.lull(OWNER_LEASE_TAKEOVER_TIMEOUT);
     world.start(node);
 }
 
@@ -289,7 +289,7 @@ pub(super) async fn stop_cleanly(world: &Arc<World>, id: u64, rng: &mut Rng) {
             if rng.chance(300) {
                 // The archive doesn't show that the peer has committed alone. Only the close keeps this node waiting.
                 return_alone(world, id).await;
-                return sleep(LEASE_TAKEOVER_TIMEOUT).await;
+                return sleep(OWNER_LEASE_TAKEOVER_TIMEOUT).await;
             }
         }
     }

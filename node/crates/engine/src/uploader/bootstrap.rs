@@ -309,7 +309,7 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
         let databases = restore_all(node, &archive, &old, position).await?;
         source.check_peers().await.map(|()| databases)
     };
-    let databases = with_lease(&archive, &takeover, &manifest, Box::pin(restored)).await?;
+    let databases = with_owner_lease(&archive, &takeover, &manifest, Box::pin(restored)).await?;
     APPENDED_AT.store(first, Ordering::SeqCst);
     let clock = || node.machine().commit_clock().clock();
     let appended = async {
@@ -318,7 +318,7 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
         }
         Ok(())
     };
-    with_lease(&archive, &takeover, &manifest, Box::pin(appended)).await?;
+    with_owner_lease(&archive, &takeover, &manifest, Box::pin(appended)).await?;
     fault::point("restore.appended");
     let archived = databases.iter().map(|(db, _)| (db.id.0, Archived { name: db.name.clone(), last: first }));
     let (cluster, open, time) = (node.cluster_id(), BTreeMap::new(), Some(clock()));
@@ -354,8 +354,9 @@ fn check_founders(node: &Node, manifest: &ArchiveManifest, empty_nodes: usize) -
     Err(UploaderError::VotersMayReturn(voters))
 }
 
-/// Runs `work` while renewing the lease, so that other empty nodes wait. Fails unless the claim still holds afterwards.
-async fn with_lease<T>(
+/// Runs `work` while renewing the owner lease, so that other empty nodes wait. Fails unless the claim still holds
+/// afterwards.
+async fn with_owner_lease<T>(
     archive: &Archive,
     takeover: &Takeover,
     manifest: &ArchiveManifest,
@@ -364,7 +365,7 @@ async fn with_lease<T>(
     let renewals = async {
         loop {
             sleep(MANIFEST_REFRESH_INTERVAL / 2).await;
-            if let Err(error) = renew_lease(archive, takeover, manifest).await {
+            if let Err(error) = renew_owner_lease(archive, takeover, manifest).await {
                 return error;
             }
         }
@@ -373,12 +374,12 @@ async fn with_lease<T>(
         done = work => done,
         lost = renewals => Err(lost.into()),
     }?;
-    renew_lease(archive, takeover, manifest).await?;
+    renew_owner_lease(archive, takeover, manifest).await?;
     Ok(done)
 }
 
 /// Rewrites the manifest with the current time, unless another node has claimed or reclaimed the archive.
-async fn renew_lease(
+async fn renew_owner_lease(
     archive: &Archive,
     takeover: &Takeover,
     manifest: &ArchiveManifest,

@@ -67,18 +67,18 @@ pub(super) async fn may_take_over(
     {
         return Ok(());
     }
-    let Some(left) = remaining_lease(node, archive, manifest, margin).await? else { return Ok(()) };
+    let Some(left) = remaining_owner_lease(node, archive, manifest, margin).await? else { return Ok(()) };
     let writer = other.map_or("another node".to_owned(), ToString::to_string);
     Err(UploaderError::Leased { seconds: left.as_secs() + 1, writer, advice })
 }
 
-async fn remaining_lease(
+async fn remaining_owner_lease(
     node: &Node,
     archive: &Archive,
     manifest: &ArchiveManifest,
     margin: Duration,
 ) -> Result<Option<Duration>, ArchiveError> {
-    archive.remaining_lease(manifest, margin, &node.archive().lease, node.id()).await
+    archive.remaining_owner_lease(manifest, margin, &node.archive().owner_lease, node.id()).await
 }
 
 /// The newest files that can't be read, by the names of their databases.
@@ -95,7 +95,7 @@ pub(super) async fn verify(
     // doesn't end that lease: if this node still had the flag, no restore could ever take over from it.
     let is_claimed =
         manifest.epochs.last().is_some_and(|last| last.is_restored() && manifest.index < last.first);
-    if is_claimed && remaining_lease(node, archive, manifest, Duration::ZERO).await?.is_none() {
+    if is_claimed && remaining_owner_lease(node, archive, manifest, Duration::ZERO).await?.is_none() {
         history.epochs.pop();
     }
     let unreadable = match check(node, archive, &history).await {

@@ -7,7 +7,7 @@ use crate::node::Node;
 use crate::uploader::lineage::has_other_term;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::store::witness::{WitnessStore, with_attempts};
-use quire_node_archive::store::{ArchiveManifest, LeaseWatch};
+use quire_node_archive::store::{ArchiveManifest, OwnerLeaseWatch};
 use quire_raft::NodeId;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -24,13 +24,13 @@ pub(super) struct StoreChecks<'a> {
     tested_peer: Option<NodeId>,
     /// Whether the store would fail with this machine, and the peer wouldn't.
     pub(super) is_store_local: bool,
-    lease: LeaseWatch,
+    owner_lease: OwnerLeaseWatch,
 }
 
 impl<'a> StoreChecks<'a> {
     pub(super) fn new(node: &'a Node, store: &'a WitnessStore) -> StoreChecks<'a> {
-        let lease = LeaseWatch::default();
-        StoreChecks { node, store, raced_at: None, tested_peer: None, is_store_local: false, lease }
+        let owner_lease = OwnerLeaseWatch::default();
+        StoreChecks { node, store, raced_at: None, tested_peer: None, is_store_local: false, owner_lease }
     }
 
     /// Runs the tests that need no peer, if they are due.
@@ -102,13 +102,14 @@ impl<'a> StoreChecks<'a> {
             return Ok(Some(format!("the archive has commits of {writer} that this node lacks")));
         }
         if node.archive().has_met(writer.node, &writer.instance) {
-            self.lease = LeaseWatch::default();
+            self.owner_lease = OwnerLeaseWatch::default();
             return Ok(None);
         }
         // This process can't tell a reboot from the start of a copy of its disk, whose original still runs.
-        let lease = &self.lease;
+        let owner_lease = &self.owner_lease;
         let left =
-            with_attempts(|| archive.remaining_lease(manifest, Duration::ZERO, lease, node.id())).await?;
+            with_attempts(|| archive.remaining_owner_lease(manifest, Duration::ZERO, owner_lease, node.id()))
+                .await?;
         Ok(left.map(|left| {
             let seconds = left.as_secs() + 1;
             format!(

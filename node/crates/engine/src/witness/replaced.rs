@@ -9,7 +9,7 @@ use super::checks::has_unknown_commits;
 use crate::cluster::{PeerRequest, PeerResponse, call};
 use crate::node::Node;
 use futures_util::future::join_all;
-use quire_node_archive::store::LeaseWatch;
+use quire_node_archive::store::OwnerLeaseWatch;
 use quire_node_archive::store::witness::{WitnessStore, with_attempts};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,13 +22,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns once it has stopped the node.
 pub(super) async fn watch(node: &Arc<Node>, store: &WitnessStore, location: &Location) {
-    let lease = LeaseWatch::default();
+    let owner_lease = OwnerLeaseWatch::default();
     // A leader has applied its whole log, so it knows all of its epochs.
     let is_alone = || node.leadership().leading().is_ok() && node.raft_status().voters.len() == 1;
     let evidence = tokio::select! {
         biased;
         evidence = poll_while_alone(is_alone, || ask_members(node)) => evidence,
-        evidence = poll_while_alone(is_alone, || ask_archive(node, store, location, &lease)) => evidence,
+        evidence = poll_while_alone(is_alone, || ask_archive(node, store, location, &owner_lease)) => evidence,
     };
     let reason = format!(
         "node {} was replaced while it was the only voter: {evidence}. Its files are kept, as they may have commits \
@@ -69,7 +69,7 @@ async fn ask_archive(
     node: &Node,
     store: &WitnessStore,
     location: &Location,
-    lease: &LeaseWatch,
+    owner_lease: &OwnerLeaseWatch,
 ) -> Option<String> {
     // A changed `--archive` is how an operator keeps this node.
     if node.archive().url() != location.url {
@@ -90,7 +90,7 @@ async fn ask_archive(
     let newest = manifest.epochs.strip_prefix(&epochs[..])?.last()?;
     if manifest.index < newest.first && manifest.epochs.len() == epochs.len() + 1 {
         // A restore has only claimed the archive. It was abandoned if its lease has ended.
-        with_attempts(|| archive.remaining_lease(&manifest, Duration::ZERO, lease, node.id()))
+        with_attempts(|| archive.remaining_owner_lease(&manifest, Duration::ZERO, owner_lease, node.id()))
             .await
             .ok()??;
     }

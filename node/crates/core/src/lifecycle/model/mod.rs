@@ -76,8 +76,8 @@ enum Safeguard {
     OnlyAClusterOfTwoLends,
     ReplacementLeavesAVacancy,
     RestoreNeedsAllVoters,
-    RecoveredNodeAwaitsTheLease,
-    LeaseHasOneClock,
+    RecoveredNodeAwaitsOwnerLease,
+    OwnerLeaseHasOneClock,
     WitnessChoosesOneVoter,
     OnlyAClusterOfTwoHasAWitness,
 }
@@ -315,8 +315,8 @@ fn each_removed_safeguard_has_a_counterexample() {
         (OnlyAClusterOfTwoLends, replacement(), ThreeNodesMakeTwoCopies),
         (ReplacementLeavesAVacancy, replacement(), ThreeNodesMakeTwoCopies),
         (RestoreNeedsAllVoters, lone_restorer(), NoSecondCluster),
-        (RecoveredNodeAwaitsTheLease, recovered_copy(), LiveOwnerKeepsArchive),
-        (LeaseHasOneClock, recovered_copy(), LiveOwnerKeepsArchive),
+        (RecoveredNodeAwaitsOwnerLease, recovered_copy(), LiveOwnerKeepsArchive),
+        (OwnerLeaseHasOneClock, recovered_copy(), LiveOwnerKeepsArchive),
         (WitnessChoosesOneVoter, witness(), CommitsAreKept),
         (OnlyAClusterOfTwoHasAWitness, replacement(), ThreeNodesMakeTwoCopies),
     ] {

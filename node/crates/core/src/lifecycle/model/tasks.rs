@@ -98,14 +98,14 @@ impl Scenario {
     fn may_take_over(&self, world: &World) -> bool {
         let duration = Duration::from_secs(60);
         // Another machine's clock may be ahead by any amount.
-        let seems_old = !self.has_live_owner(world) || self.lacks(Safeguard::LeaseHasOneClock);
+        let seems_old = !self.has_live_owner(world) || self.lacks(Safeguard::OwnerLeaseHasOneClock);
         let age = if seems_old { duration } else { Duration::ZERO };
         OwnerLease { duration, age, unchanged_for: Duration::ZERO }.remaining().is_none()
     }
 
     /// A recovered node's first upload.
     pub(super) fn upload(&self, world: &mut World, at: Address) {
-        if self.may_take_over(world) || self.lacks(Safeguard::RecoveredNodeAwaitsTheLease) {
+        if self.may_take_over(world) || self.lacks(Safeguard::RecoveredNodeAwaitsOwnerLease) {
             world.require(Invariant::LiveOwnerKeepsArchive, !self.has_live_owner(world));
             world.archive.manifest = world.log(at).unwrap().cluster;
         }

@@ -11,7 +11,7 @@ pub use status::{ArchiveStatus, LeaderReport, ROTATE_KEY, describe_kept_key};
 
 use super::faults::NodeFault;
 use crate::runtime::clock;
-use quire_node_archive::store::LeaseWatch;
+use quire_node_archive::store::OwnerLeaseWatch;
 use quire_node_core::uncertain::UncertainPeriod;
 use quire_node_util::files::{is_absent, replace_file};
 use quire_node_util::lock::lock;
@@ -63,7 +63,7 @@ pub enum FinalUploadError {
 #[derive(Debug, Default)]
 pub struct ArchiveState {
     /// The manifest of another writer, while this node waits for its lease.
-    pub lease: LeaseWatch,
+    pub owner_lease: OwnerLeaseWatch,
     /// Whether this node has had to wait for a writer that may be its original.
     pub(crate) may_be_copy: AtomicBool,
     /// The members that this process has met, with their instances. Versions up to 0.3.0 don't tell theirs.

@@ -10,7 +10,7 @@ use quire_raft::{DUMMY_LEADER, LogEnd, LogPosition, Payload};
 use std::time::{Duration, Instant};
 
 /// How long a node's timer starts no election after an append of the dummy leader.
-const DUMMY_LEASE: Duration = Duration::from_secs(3);
+const DUMMY_LEADER_LEASE: Duration = Duration::from_secs(3);
 
 impl Replica {
     pub(crate) fn is_sole_voter(&self) -> bool {
@@ -84,7 +84,7 @@ impl Replica {
         let position = LogPosition { term, leader: DUMMY_LEADER, index: last.index + 1 };
         let payload = Payload::Membership(membership(position, &[self.id], &self.members));
         self.accept(Entry { position, payload }, &mut out);
-        self.election = now + DUMMY_LEASE;
+        self.election = now + DUMMY_LEADER_LEASE;
         out.push(Output::Sync);
         Some(out)
     }

@@ -18,7 +18,7 @@ const OUTAGE_GRACE: Duration = Duration::from_secs(60);
 
 /// Remembers since when a process has seen the same manifest, and whether it could keep watching.
 #[derive(Debug, Default)]
-pub struct LeaseWatch {
+pub struct OwnerLeaseWatch {
     sighting: Mutex<Option<Sighting>>,
     /// The last check, if it has found the lease held.
     held: Mutex<Option<Check>>,
@@ -39,7 +39,7 @@ struct Sighting {
     since: Instant,
 }
 
-impl LeaseWatch {
+impl OwnerLeaseWatch {
     /// For how long the manifest had been unchanged at `now`.
     fn observe(&self, manifest: &ArchiveManifest, modified: Option<u64>, now: Instant) -> Duration {
         let mut last = lock(&self.sighting);
@@ -66,11 +66,11 @@ impl LeaseWatch {
 impl Archive {
     /// How long the lease of the writer of `manifest` still lasts, plus `margin`; `None` if that has passed. Writes and
     /// removes a probe file of this node.
-    pub async fn remaining_lease(
+    pub async fn remaining_owner_lease(
         &self,
         manifest: &ArchiveManifest,
         margin: Duration,
-        watch: &LeaseWatch,
+        watch: &OwnerLeaseWatch,
         node: u64,
     ) -> Result<Option<Duration>, ArchiveError> {
         let probe = self.root.clone().join(format!("quire.probe-{node}-clock"));
@@ -87,7 +87,7 @@ impl Archive {
         let age = store_time.zip(modified).map_or(0, |(time, modified)| time.saturating_sub(modified));
         let (age, unchanged_for) = (Duration::from_millis(age), watch.observe(manifest, modified, now));
         Ok(watch.allow_for_outage(
-            OwnerLease { duration: manifest.lease() + margin, age, unchanged_for }.remaining(),
+            OwnerLease { duration: manifest.owner_lease() + margin, age, unchanged_for }.remaining(),
             now,
         ))
     }
@@ -124,13 +124,18 @@ mod tests {
         for time in [0, u64::MAX] {
             let dir = tempfile::tempdir().unwrap();
             let archive = Archive::open(dir.path().to_str().unwrap(), false).unwrap();
-            let (manifest, watch) = (written_at(time), LeaseWatch::default());
+            let (manifest, watch) = (written_at(time), OwnerLeaseWatch::default());
             archive.create_manifest(&manifest).await.unwrap();
-            assert!(archive.remaining_lease(&manifest, Duration::ZERO, &watch, 1).await.unwrap().is_some());
+            assert!(
+                archive.remaining_owner_lease(&manifest, Duration::ZERO, &watch, 1).await.unwrap().is_some()
+            );
             let file = std::fs::File::open(dir.path().join(crate::MANIFEST)).unwrap();
             file.set_modified(SystemTime::now() - 2 * MINUTE).unwrap();
-            assert_eq!(archive.remaining_lease(&manifest, Duration::ZERO, &watch, 1).await.unwrap(), None);
-            assert!(archive.remaining_lease(&manifest, 2 * MINUTE, &watch, 1).await.unwrap().is_some());
+            assert_eq!(
+                archive.remaining_owner_lease(&manifest, Duration::ZERO, &watch, 1).await.unwrap(),
+                None
+            );
+            assert!(archive.remaining_owner_lease(&manifest, 2 * MINUTE, &watch, 1).await.unwrap().is_some());
             assert_eq!(dir.path().read_dir().unwrap().count(), 1, "the probe is removed");
         }
     }
@@ -140,7 +145,7 @@ mod tests {
     fn an_outage_is_not_the_owners_silence() {
         let start = Instant::now();
         let expiry = |checks: &[u64]| {
-            let watch = LeaseWatch::default();
+            let watch = OwnerLeaseWatch::default();
             watch.allow_for_outage(Some(MINUTE), start);
             let has_expired =
                 |at: &u64| watch.allow_for_outage(None, start + Duration::from_secs(*at)).is_none();
@@ -154,9 +159,13 @@ mod tests {
     /// The store's clock hardly moves in this test.
     #[tokio::test(start_paused = true)]
     async fn a_manifest_that_stays_unchanged_for_a_lease_has_expired() {
-        let (archive, watch) = (Archive::in_memory(), LeaseWatch::default());
+        let (archive, watch) = (Archive::in_memory(), OwnerLeaseWatch::default());
         let is_held = async |time| {
-            archive.remaining_lease(&written_at(time), Duration::ZERO, &watch, 1).await.unwrap().is_some()
+            archive
+                .remaining_owner_lease(&written_at(time), Duration::ZERO, &watch, 1)
+                .await
+                .unwrap()
+                .is_some()
         };
         archive.create_manifest(&written_at(1)).await.unwrap();
         assert!(is_held(1).await);
