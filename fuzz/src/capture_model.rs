@@ -44,7 +44,7 @@ enum Order {
 }
 
 #[derive(Debug, Arbitrary)]
-struct Run {
+struct Scenario {
     order: Order,
     /// Frames that are published already.
     published: u8,
@@ -111,14 +111,14 @@ fn offset(frame: u32) -> u64 {
 
 /// Checks one input.
 pub fn run(data: &[u8]) {
-    if let Ok(run) = Run::arbitrary(&mut Unstructured::new(data)) {
-        follow(&run);
+    if let Ok(scenario) = Scenario::arbitrary(&mut Unstructured::new(data)) {
+        follow(&scenario);
     }
 }
 
-fn follow(run: &Run) {
+fn follow(scenario: &Scenario) {
     let mut file = File::new(Salts([1; 8]));
-    let published = u32::from(run.published % 8);
+    let published = u32::from(scenario.published % 8);
     for frame in 1..=published {
         let data = [frame as u8; SIZE];
         let (header, sum) = file.header(frame, frame, u32::from(frame == published) * 8, &data);
@@ -129,8 +129,8 @@ fn follow(run: &Run) {
     let mut capture =
         Capture::new(PageSize::new(SIZE as u32).expect("a valid page size"), FrameNo(published), file.salts);
     let mut writer =
-        Writer { order: &run.order, base: published, frames: Vec::new(), headers: 0, written: 0 };
-    for step in run.steps.iter().take(48) {
+        Writer { order: &scenario.order, base: published, frames: Vec::new(), headers: 0, written: 0 };
+    for step in scenario.steps.iter().take(48) {
         match *step {
             Step::Spill { page, fill } => {
                 let page = u32::from(page % 24) + 1;
@@ -164,7 +164,7 @@ fn follow(run: &Run) {
                 let before = file.last_commit();
                 let commit = match writer.write(&mut capture, &mut file, (page, fill), size) {
                     Ok(commit) => commit.expect("it is the commit frame"),
-                    Err(CaptureError::Order(_)) if matches!(run.order, Order::Mixed(_)) => return,
+                    Err(CaptureError::Order(_)) if matches!(scenario.order, Order::Mixed(_)) => return,
                     Err(error) => panic!("SQLite writes so: {error}"),
                 };
                 let (base, frames) = (writer.base, &writer.frames);
@@ -178,7 +178,7 @@ fn follow(run: &Run) {
                 }
                 assert_eq!(commit.pages, expected.into_iter().collect::<Vec<_>>());
                 assert_eq!((commit.db_size, commit.frame, commit.salts), (size, FrameNo(last), file.salts));
-                if run.refused {
+                if scenario.refused {
                     return; // SQLite rolls back; the next writer begins after what is published.
                 }
                 publish(&mut capture, &mut file, base, frames, size);

@@ -46,7 +46,7 @@ enum Step {
 }
 
 #[derive(Debug, Arbitrary)]
-struct Run {
+struct Scenario {
     shift: u8,
     steps: Vec<Step>,
 }
@@ -55,9 +55,9 @@ type Rows = BTreeMap<i64, Vec<u8>>;
 
 /// Checks one input.
 pub fn run(data: &[u8]) {
-    let Ok(run) = Run::arbitrary(&mut Unstructured::new(data)) else { return };
+    let Ok(scenario) = Scenario::arbitrary(&mut Unstructured::new(data)) else { return };
     let home = tempfile::tempdir_in(crate::scratch()).expect("a directory for the run");
-    follow(home.path(), &run);
+    follow(home.path(), &scenario);
 }
 
 struct World {
@@ -103,8 +103,8 @@ fn put(key: i64, len: usize, fill: u8) -> String {
     format!("INSERT OR REPLACE INTO t VALUES ({key}, x'{value}');")
 }
 
-fn follow(home: &std::path::Path, run: &Run) {
-    let page_size = PageSize::new(512 << (run.shift % 4)).expect("a valid page size");
+fn follow(home: &std::path::Path, scenario: &Scenario) {
+    let page_size = PageSize::new(512 << (scenario.shift % 4)).expect("a valid page size");
     let origin_path = new_database(home, "a", page_size);
     let path = new_database(home, "b", page_size);
     let origin = stock(&origin_path);
@@ -113,7 +113,7 @@ fn follow(home: &std::path::Path, run: &Run) {
     let replica = Some(Replica::open(&path, page_size));
     let mut world = World { origin, tail, replica, path, page_size, rows: Rows::new(), readers: Vec::new() };
     world.sql("CREATE TABLE t(k INTEGER PRIMARY KEY, v BLOB)", |_| {});
-    for step in run.steps.iter().take(24) {
+    for step in scenario.steps.iter().take(24) {
         take(&mut world, step);
     }
     world.check();

@@ -16,7 +16,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum size of the queued lines, in bytes.
 const MAX_QUEUED_BYTES: usize = 1 << 20;
 /// Targets of released versions, and where all or part of their lines are now.
-const MOVED_TARGETS: [(&str, &str); 7] = [
+const MOVED_TARGETS: [(&str, &str); 8] = [
     ("quire_node::archive", "quire_node_engine::uploader"),
     ("quire_node::db", "quire_node_writers"),
     ("quire_node_server::backup::load", "quire_node_load"),
@@ -24,6 +24,7 @@ const MOVED_TARGETS: [(&str, &str); 7] = [
     ("quire_node_engine::cluster::claims", "quire_node_engine::cluster::apps::claims"),
     ("quire_node_engine::cluster::moves", "quire_node_engine::cluster::apps::moves"),
     ("quire_node_engine::cluster::replacement", "quire_node_engine::cluster::membership::replacement"),
+    ("quire_node_engine::maintenance::runs", "quire_node_engine::maintenance::large_txns"),
 ];
 
 pub(super) fn init(filter: &str, as_json: bool) -> anyhow::Result<()> {

@@ -30,17 +30,17 @@ pub fn abridge(database: DbId, command: &[u8], pages: &[(PageNo, bool)], page_si
         out.put_slice(bytes);
     };
     put_literal(&mut out, head);
-    let is_same_run = |(a, a_is_shared): &(PageNo, bool), (b, b_is_shared): &(PageNo, bool)| {
+    let is_same_range = |(a, a_is_shared): &(PageNo, bool), (b, b_is_shared): &(PageNo, bool)| {
         a_is_shared == b_is_shared && (!a_is_shared || a.0 + 1 == b.0)
     };
     let mut rest = images;
-    for run in pages.chunk_by(is_same_run) {
-        let (images, after) = rest.split_at(run.len() * page_size);
+    for range in pages.chunk_by(is_same_range) {
+        let (images, after) = rest.split_at(range.len() * page_size);
         rest = after;
-        match run[0] {
+        match range[0] {
             (first, true) => {
                 out.put_u32_le(first.0);
-                out.put_u32_le(run.len() as u32);
+                out.put_u32_le(range.len() as u32);
             }
             (_, false) => put_literal(&mut out, images),
         }

@@ -28,7 +28,7 @@
 //! ```
 //!
 //! A database's id is the index of the entry that created it. The 48-byte header of a transaction or part overwrites
-//! the equally long header of the gate's message, so that no page is copied between socket and log. [`crate::run`]
+//! the equally long header of the gate's message, so that no page is copied between socket and log. [`crate::large_txn`]
 //! decides which parts take effect.
 //!
 //! A **chained transaction** has kind 9, and otherwise the layout of a transaction. Its base was in the leader's log,

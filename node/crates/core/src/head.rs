@@ -1,6 +1,7 @@
-//! The head of a database: its last entry, its checksum after that entry, and its open run. It is replicated state, a
-//! function of the log alone, and the only place where the commit rule ([`super::rule`]) and the rule of runs
-//! ([`super::run`]) are applied. A node's files are only a cache, and never affect a decision.
+//! The head of a database: its last entry, its checksum after that entry, and its open large transaction. It is
+//! replicated state, a function of the log alone, and the only place where the commit rule ([`super::rule`]) and the
+//! rule of large transactions ([`super::large_txn`]) are applied. A node's files are only a cache, and never affect a
+//! decision.
 //!
 //! Manifests before version 4 have no heads. A node that starts from one seeds each head from its own replica,
 //! which may be stale. `HeadSource` tracks how far such a head can be trusted:
@@ -13,14 +14,14 @@
 //!   └──────────────── another node's lease commits a transaction ─────────────┘
 //! ```
 
+use super::large_txn::{LargeTxnTracker, LastPart, Part};
 use super::rule::{self, Candidate, Verdict};
-use super::run::{LastPart, Part, Runs};
 use quire_vfs::format::checksum::DbChecksum;
 
 /// Whether the entry of a transaction, or of one of its parts, takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// The transaction is committed, or the part is added to the open run.
+    /// The transaction is committed, or the part is added to the open large transaction.
     Accepted,
     /// The entry has no effect on any node.
     Rejected(Rejection),
@@ -37,7 +38,7 @@ pub enum Rejection {
     /// The entry was appended in a different term from that of its lease.
     #[error("the leader changed before the transaction reached the log")]
     LateTerm,
-    /// The entry is a part of a large transaction that doesn't continue the open run.
+    /// The entry is a part that doesn't continue the open large transaction. The debug log prints this name.
     #[error("the part doesn't continue the large transaction in progress")]
     BrokenRun,
 }
@@ -61,7 +62,7 @@ pub struct Head {
     /// The database's checksum at `last`. Only a head that comes from a replica lacks it.
     pub checksum: Option<DbChecksum>,
     /// The large transaction in progress, if there is one.
-    pub runs: Runs,
+    pub large_txns: LargeTxnTracker,
     pub(crate) source: HeadSource,
     /// The value of `last` before other members overruled this head. A replica that ends at that entry may have commits
     /// that no other replica has, so it is saved before it is repaired.
@@ -76,7 +77,13 @@ impl Head {
 
     /// An unverified head, taken from this node's replica.
     pub fn seeded(last: u64) -> Head {
-        Head { last, checksum: None, runs: Runs::default(), source: HeadSource::Replica, overruled: None }
+        Head {
+            last,
+            checksum: None,
+            large_txns: LargeTxnTracker::default(),
+            source: HeadSource::Replica,
+            overruled: None,
+        }
     }
 
     /// Whether the log or a quorum of replicas has confirmed this head.
@@ -102,11 +109,11 @@ impl Head {
         if let Err(decision) = self.admit(entry) {
             return decision;
         }
-        if last.is_some_and(|last| !self.runs.is_complete(entry, last)) {
+        if last.is_some_and(|last| !self.large_txns.is_complete(entry, last)) {
             return self.reject(Rejection::BrokenRun);
         }
         (self.last, self.checksum) = (entry.index, Some(checksum));
-        self.runs.on_commit(entry.index);
+        self.large_txns.on_commit(entry.index);
         if self.is_verified() || !is_own {
             self.source = HeadSource::Log;
         }
@@ -117,7 +124,7 @@ impl Head {
     pub(crate) fn part(&mut self, entry: &Candidate, part: &Part) -> Decision {
         match self.admit(entry) {
             Err(decision) => decision,
-            Ok(()) if self.runs.part(entry, part) => Decision::Accepted,
+            Ok(()) if self.large_txns.part(entry, part) => Decision::Accepted,
             Ok(()) => self.reject(Rejection::BrokenRun),
         }
     }

@@ -8,17 +8,17 @@
 //!     u64 database id, u64 last entry, u8 source (0 replica, 1 quorum, 2 log)
 //!     u8 0 or 1, and if 1: u64 checksum
 //!     u8 0 or 1, and if 1: u64 overruled entry
-//!     u8 0 or 1, and if 1, the open run: [u8;16] transaction id, u64 base, u64 term, u32 database size,
+//!     u8 0 or 1, and if 1, the open large transaction: [u8;16] transaction id, u64 base, u64 term, u32 database size,
 //!         u32 last page, u32 parts, u32 pages, u32 fills
 //! u32 number of entries that were not accepted; for each, ascending:
-//!     u64 index, u8 decision (0 unknown, 1 conflict, 2 late term, 3 broken run)
+//!     u64 index, u8 decision (0 unknown, 1 conflict, 2 late term, 3 broken large transaction)
 //! ```
 //!
 //! Nearly all entries are accepted, so only the exceptions are listed, for as long as the log has them.
 
 use super::command::DbId;
 use super::head::{Decision, Head, HeadSource, Rejection};
-use super::run::{Run, Runs};
+use super::large_txn::{LargeTxn, LargeTxnTracker};
 use bytes::{Buf, BufMut};
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::DbChecksum;
@@ -71,8 +71,8 @@ impl HeadTable {
                 out.put_u8(word.is_some().into());
                 word.into_iter().for_each(|word| out.put_u64_le(word));
             }
-            out.put_u8(head.runs.open().is_some().into());
-            if let Some(&Run { id, base, term, db_size, last, before }) = head.runs.open() {
+            out.put_u8(head.large_txns.open().is_some().into());
+            if let Some(&LargeTxn { id, base, term, db_size, last, before }) = head.large_txns.open() {
                 out.put_slice(&id.0);
                 out.put_u64_le(base);
                 out.put_u64_le(term);
@@ -137,14 +137,14 @@ fn head(bytes: &mut &[u8]) -> Option<Head> {
         source: read_coded(bytes, &SOURCES)?,
         checksum: optional(bytes, word)?.map(DbChecksum),
         overruled: optional(bytes, word)?,
-        runs: Runs::from(optional(bytes, run)?),
+        large_txns: LargeTxnTracker::from(optional(bytes, large_txn)?),
     })
 }
 
-fn run(bytes: &mut &[u8]) -> Option<Run> {
+fn large_txn(bytes: &mut &[u8]) -> Option<LargeTxn> {
     let mut id = TxnId::default();
     bytes.try_copy_to_slice(&mut id.0).ok()?;
-    Some(Run {
+    Some(LargeTxn {
         id,
         base: word(bytes)?,
         term: word(bytes)?,
@@ -159,11 +159,18 @@ impl HeadTable {
     /// A table with every kind of field.
     pub fn example() -> HeadTable {
         let before = PartTotals { parts: 2, pages: 300, fills: 1 };
-        let run = Run { id: TxnId([0xa1; 16]), base: 76, term: 3, db_size: 900, last: PageNo(412), before };
+        let large_txn =
+            LargeTxn { id: TxnId([0xa1; 16]), base: 76, term: 3, db_size: 900, last: PageNo(412), before };
         let mut agreed = Head::seeded(40);
         agreed.verify_against_replicas(41, DbChecksum(0x89ab));
         let heads = [
-            (DbId(4), Head { runs: Runs::from(Some(run)), ..Head::created(76, DbChecksum(0x0123_4567)) }),
+            (
+                DbId(4),
+                Head {
+                    large_txns: LargeTxnTracker::from(Some(large_txn)),
+                    ..Head::created(76, DbChecksum(0x0123_4567))
+                },
+            ),
             (DbId(9), Head::seeded(12)),
             (DbId(10), agreed),
         ];

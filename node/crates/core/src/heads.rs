@@ -10,8 +10,8 @@
 use super::command::{DbId, TransactionHead};
 use super::head::{Decision, Head, Rejection};
 use super::head_table::HeadTable;
+use super::large_txn::{LargeTxn, LastPart, Part};
 use super::rule::Candidate;
-use super::run::{LastPart, Part, Run};
 use quire_raft::{LogPosition, NodeId};
 use quire_vfs::format::checksum::DbChecksum;
 use quire_vfs::format::transaction::{Transaction, TxnId};
@@ -119,11 +119,11 @@ impl Heads {
         }
     }
 
-    /// Records the term of the next entry. A new term voids the open runs of earlier terms.
+    /// Records the term of the next entry. A new term voids the open large transactions of earlier terms.
     pub fn new_term(&mut self, term: u64) {
         if term > self.table.term {
             self.table.term = term;
-            self.table.heads.values_mut().for_each(|head| head.runs.new_term(term));
+            self.table.heads.values_mut().for_each(|head| head.large_txns.new_term(term));
         }
     }
 
@@ -192,7 +192,7 @@ impl Heads {
     pub fn void_transaction(&mut self, at: LogPosition, database: DbId, id: TxnId) {
         self.advance(at);
         if let Some(head) = self.table.heads.get_mut(&database).filter(|_| at.index > self.replay_until) {
-            head.runs.void(id);
+            head.large_txns.void(id);
         }
     }
 
@@ -217,8 +217,8 @@ impl Heads {
     }
 
     /// The large transactions that are neither committed nor void.
-    pub fn open_runs(&self) -> Vec<(DbId, Run)> {
-        self.table.heads.iter().filter_map(|(id, head)| Some((*id, *head.runs.open()?))).collect()
+    pub fn open_large_txns(&self) -> Vec<(DbId, LargeTxn)> {
+        self.table.heads.iter().filter_map(|(id, head)| Some((*id, *head.large_txns.open()?))).collect()
     }
 
     /// The databases whose heads are based on this node's replicas alone.

@@ -13,7 +13,7 @@
 //! | [`head`] | a database's state according to the log, and what the next entry does to it |
 //! | [`heads`], [`head_table`] | the heads of all databases; their encoding in manifests |
 //! | [`rule`] | which committed entries change a database (the commit rule) |
-//! | [`run`] | which runs of entries make a large transaction |
+//! | [`large_txn`] | which entries make a large transaction |
 //! | [`recovery`] | whether a restarted node keeps or rebuilds a database's WAL |
 //! | [`command`], [`settings`] | what log entries contain; the cluster's settings and epochs |
 //! | [`cursor`] | which commits a reader that lags behind the log has to process |
@@ -28,6 +28,7 @@ pub mod fuzzing;
 pub mod head;
 pub mod head_table;
 pub mod heads;
+pub mod large_txn;
 pub mod leadership;
 pub mod lease;
 pub mod lifecycle;
@@ -35,7 +36,6 @@ pub mod owner_lease;
 pub mod progress;
 pub mod recovery;
 pub mod rule;
-pub mod run;
 pub mod settings;
 pub mod uncertain;
 pub mod voters;

@@ -5,7 +5,7 @@ use crate::cluster::{announce, catch_up, clocks, holders, membership, names, set
 use crate::db::context::MaintenanceRequests;
 use crate::gate::takeover;
 use crate::maintenance::{
-    checkpointer, disk, leadership, members, progress, repair, runs, seeds, slow_voter,
+    checkpointer, disk, large_txns, leadership, members, progress, repair, seeds, slow_voter,
 };
 use crate::node::Node;
 use crate::runtime::holds;
@@ -42,7 +42,7 @@ impl RunningNode {
         running.spawn(enforce_deadlines(node.clone()));
         running.spawn(become_ready(node.clone()));
         running.spawn(seeds::verify(node.clone()));
-        running.spawn(runs::void_abandoned(node.clone()));
+        running.spawn(large_txns::void_abandoned(node.clone()));
         running.spawn(repair::repair(node.clone(), requests.repairs));
         running.spawn(repair::scrub(node.clone()));
         running.spawn(repair::watch(node.clone()));

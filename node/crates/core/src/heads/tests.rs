@@ -80,14 +80,14 @@ proptest! {
         for (n, (kind, fault)) in steps.into_iter().enumerate() {
             let (index, head) = (n as u64 + 2, heads.get(DB).unwrap());
             term += u64::from(fault == 0);
-            let run = head.runs.open().filter(|_| fault != 1);
-            let piece = match (kind, run) {
-                (0..=3, run) => Piece::Part { sequence: run.map_or(0, |run| run.before.parts) },
-                (4 | 5, Some(run)) => Piece::Last(run.before),
+            let large_txn = head.large_txns.open().filter(|_| fault != 1);
+            let piece = match (kind, large_txn) {
+                (0..=3, large_txn) => Piece::Part { sequence: large_txn.map_or(0, |large_txn| large_txn.before.parts) },
+                (4 | 5, Some(large_txn)) => Piece::Last(large_txn.before),
                 (4, None) => Piece::Last(PartTotals { parts: 1, pages: 1, fills: 0 }),
                 _ => Piece::Complete,
             };
-            let id = run.filter(|_| piece != Piece::Complete).map_or(id(index), |run| run.id);
+            let id = large_txn.filter(|_| piece != Piece::Complete).map_or(id(index), |large_txn| large_txn.id);
             let (base, lease_term) = (head.last - u64::from(fault == 2), term - u64::from(fault == 3));
             let written = Written { at: at(term, index), id, base, lease_term, piece };
             log.push((written, written.decide(&mut heads)));

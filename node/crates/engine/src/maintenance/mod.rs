@@ -9,17 +9,17 @@
 //! | [`members`] | measures replication lag, and removes dead members |
 //! | [`progress`] | makes a leader resign that commits nothing |
 //! | [`repair`] | scrubs and repairs databases |
-//! | `runs` | voids abandoned large transactions |
+//! | `large_txns` | voids abandoned large transactions |
 //! | `seeds` | verifies heads after an upgrade |
 //! | `slow_voter` | measures whether one voter of a pair slows every commit |
 
 pub mod checkpointer;
 pub mod disk;
 pub mod drain;
+pub(crate) mod large_txns;
 pub mod leadership;
 pub mod members;
 pub mod progress;
 pub mod repair;
-pub(crate) mod runs;
 pub(crate) mod seeds;
 pub(crate) mod slow_voter;

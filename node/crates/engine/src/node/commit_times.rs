@@ -10,10 +10,10 @@ const MAX_AGE: Duration = Duration::from_secs(60);
 
 /// The samples since the last one that was quick. Empty unless the node leads a pair.
 #[derive(Debug, Default)]
-pub(crate) struct CommitTimes(Option<SlowRun>);
+pub(crate) struct CommitTimes(Option<SlowPeriod>);
 
 #[derive(Debug)]
-struct SlowRun {
+struct SlowPeriod {
     first_at: Instant,
     last_at: Instant,
     samples: u32,
@@ -27,17 +27,17 @@ impl CommitTimes {
             self.0 = None;
             return;
         }
-        let run = self.0.get_or_insert(SlowRun { first_at: now, last_at: now, samples: 0, last: time });
-        (run.last_at, run.last) = (now, time);
-        run.samples = run.samples.saturating_add(1);
+        let period = self.0.get_or_insert(SlowPeriod { first_at: now, last_at: now, samples: 0, last: time });
+        (period.last_at, period.last) = (now, time);
+        period.samples = period.samples.saturating_add(1);
     }
 
     /// The last sample, if the pair is slow.
     pub(crate) fn slow(&self, now: Instant) -> Option<Duration> {
-        let run = self.0.as_ref()?;
-        let has_lasted = run.samples >= MIN_SAMPLES && run.last_at - run.first_at >= MIN_DURATION;
-        let is_recent = now.saturating_duration_since(run.last_at) < MAX_AGE;
-        (has_lasted && is_recent).then_some(run.last)
+        let period = self.0.as_ref()?;
+        let has_lasted = period.samples >= MIN_SAMPLES && period.last_at - period.first_at >= MIN_DURATION;
+        let is_recent = now.saturating_duration_since(period.last_at) < MAX_AGE;
+        (has_lasted && is_recent).then_some(period.last)
     }
 }
 

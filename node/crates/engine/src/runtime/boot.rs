@@ -22,13 +22,13 @@ const CUT: &str = "cut ";
 /// The current boot, compared with that of the node's last run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Boot {
-    last_run: LastRun,
+    last_start: LastStart,
     began: SystemTime,
 }
 
 /// The boot in which the node last ran.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LastRun {
+enum LastStart {
     ThisBoot,
     EarlierBoot,
     Unknown,
@@ -41,36 +41,36 @@ impl Boot {
         let path = directory.join(FILE);
         let (id, began) = now().unwrap_or_else(|| (String::new(), SystemTime::now()));
         let before = std::fs::read_to_string(&path).unwrap_or_default();
-        let last_run = if id.is_empty() || before.is_empty() {
-            LastRun::Unknown
+        let last_start = if id.is_empty() || before.is_empty() {
+            LastStart::Unknown
         } else if before == id {
-            LastRun::ThisBoot
+            LastStart::ThisBoot
         } else {
-            LastRun::EarlierBoot
+            LastStart::EarlierBoot
         };
         #[cfg(test)]
         let began = before
             .strip_prefix(CUT)
             .and_then(|at| at.parse().ok())
             .map_or(began, |at| UNIX_EPOCH + Duration::from_secs(at));
-        if last_run != LastRun::ThisBoot
+        if last_start != LastStart::ThisBoot
             && let Err(error) = std::fs::write(&path, id)
         {
             // A full disk must not prevent the start.
             warn!("can't write {}, so the next start can't detect a reboot: {error}", path.display());
             remove_if_there(&path)?;
         }
-        Ok(Boot { last_run, began })
+        Ok(Boot { last_start, began })
     }
 
     /// Whether the node last ran in this boot, so that no write can have been lost.
     pub(crate) fn is_same(&self) -> bool {
-        self.last_run == LastRun::ThisBoot
+        self.last_start == LastStart::ThisBoot
     }
 
     /// Whether the system has certainly been restarted, so that no process has outlived the node.
     pub(crate) fn is_other(&self) -> bool {
-        self.last_run == LastRun::EarlierBoot
+        self.last_start == LastStart::EarlierBoot
     }
 
     /// Whether a file may have been changed by a program other than the node.
@@ -120,7 +120,7 @@ mod tests {
         let start = || {
             let unprivileged = || {
                 setfsuid(Uid::from_raw(65534));
-                Boot::of(dir.path()).map(|boot| boot.last_run).map_err(|error| error.kind())
+                Boot::of(dir.path()).map(|boot| boot.last_start).map_err(|error| error.kind())
             };
             std::thread::scope(|scope| scope.spawn(unprivileged).join().unwrap())
         };
@@ -129,7 +129,7 @@ mod tests {
         chmod(dir.path(), 0o555);
         assert_eq!(start(), Err(io::ErrorKind::PermissionDenied));
         chmod(dir.path(), 0o777);
-        let expected = [LastRun::EarlierBoot, LastRun::Unknown, LastRun::ThisBoot];
+        let expected = [LastStart::EarlierBoot, LastStart::Unknown, LastStart::ThisBoot];
         assert_eq!([start(), start(), start()], expected.map(Ok));
     }
 }

@@ -187,7 +187,7 @@ pub(super) fn states(world: &World, node: u64, name: &str) -> u32 {
     let inner = world.inner();
     let replica = &inner.members[&node].replica;
     let states = [
-        (State::OpenRun, world.model().history(id).has_open_run()),
+        (State::OpenLargeTxn, world.model().history(id).has_open_large_txn()),
         (State::Leader, replica.role == Role::Leader),
         (State::Election, replica.leader.is_none()),
         (State::Restored, replica.restored.is_some()),

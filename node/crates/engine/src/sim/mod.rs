@@ -635,7 +635,7 @@ async fn play(world: &Arc<World>, nemesis: Nemesis, rates: FaultRates, steps: &m
     if world.rng(|rng| rng.chance(500)) {
         world.lull(10 * HEAL_TIMEOUT);
         // Check while no app writes, as a later write would void the abandoned transaction.
-        let is_void = || !world.model().histories().any(|(_, history)| history.has_open_run());
+        let is_void = || !world.model().histories().any(|(_, history)| history.has_open_large_txn());
         until(world, HEAL_TIMEOUT, "an abandoned large transaction is not voided", is_void).await;
     }
     liveness::repair(world).await;

@@ -2,11 +2,11 @@
 //! none of the product's rules.
 //!
 //! - A transaction takes effect if its base is the database's last entry, and it was appended in the term of its lease.
-//! - A part changes nothing. It must pass the same test. Part 0 begins a run; each further one must have the run's id and
-//!   database size, the next sequence number, and higher pages.
-//! - A run is void once one of its parts breaks that, another transaction takes effect, another run begins, an entry of a
-//!   later term commits, or an entry declares it void.
-//! - A last part takes effect only if it completes the open run, and then with the pages of all its parts.
+//! - A part changes nothing. It must pass the same test. Part 0 begins a large transaction; each further one must have
+//!   the large transaction's id and database size, the next sequence number, and higher pages.
+//! - A large transaction is void once one of its parts breaks that, another transaction takes effect, another large
+//!   transaction begins, an entry of a later term commits, or an entry declares it void.
+//! - A last part takes effect only if it completes the open large transaction, and then with the pages of all its parts.
 
 use super::ledger::Content;
 use super::violation::Violation;
@@ -32,7 +32,7 @@ pub(super) struct Version {
 }
 
 #[derive(Debug)]
-struct OpenRun {
+struct OpenLargeTxn {
     id: TxnId,
     db_size: u32,
     parts: Vec<u64>,
@@ -45,7 +45,7 @@ pub(super) struct History {
     pub(super) name: String,
     pub(super) is_dropped: bool,
     versions: Vec<Version>,
-    run: Option<OpenRun>,
+    large_txn: Option<OpenLargeTxn>,
 }
 
 #[derive(Debug, Default)]
@@ -65,23 +65,23 @@ impl Model {
     /// violates.
     pub(super) fn take(&mut self, at: LogPosition, payload: &Payload) -> Result<Option<DbId>, Violation> {
         if std::mem::replace(&mut self.term, at.term) != at.term {
-            self.databases.values_mut().for_each(|history| history.run = None);
+            self.databases.values_mut().for_each(|history| history.large_txn = None);
         }
         let Payload::Command(bytes) = payload else { return Ok(None) };
         match Command::decode(bytes).expect("a command") {
             Command::CreateDatabase { name, page_size } if self.id_of(&name).is_none() => {
                 let first = Version::new(at, None, Vec::new(), vec![empty_database(page_size)]);
-                let history = History { name, is_dropped: false, versions: vec![first], run: None };
+                let history = History { name, is_dropped: false, versions: vec![first], large_txn: None };
                 self.databases.insert(DbId(at.index), history);
             }
             Command::DropDatabase { database } => {
                 if let Some(history) = self.databases.get_mut(&database) {
-                    (history.is_dropped, history.run) = (true, None);
+                    (history.is_dropped, history.large_txn) = (true, None);
                 }
             }
             Command::Void { database, transaction } => {
                 if let Some(history) = self.databases.get_mut(&database) {
-                    history.run.take_if(|run| run.id == transaction);
+                    history.large_txn.take_if(|large_txn| large_txn.id == transaction);
                 }
             }
             Command::Transaction { head, body } | Command::Part { head, body } => {
@@ -131,32 +131,37 @@ impl History {
             return None;
         }
         let own = txn.pages().map(|(page, image)| (page, image.to_vec()));
-        let follows = |run: &OpenRun, parts: u32| {
-            (run.id, run.db_size, run.parts.len()) == (txn.id(), txn.db_size(), parts as usize)
-                && run.pages.last().is_none_or(|(page, _)| *page < txn.bounds().0)
+        let follows = |large_txn: &OpenLargeTxn, parts: u32| {
+            (large_txn.id, large_txn.db_size, large_txn.parts.len())
+                == (txn.id(), txn.db_size(), parts as usize)
+                && large_txn.pages.last().is_none_or(|(page, _)| *page < txn.bounds().0)
         };
-        let new = OpenRun { id: txn.id(), db_size: txn.db_size(), parts: Vec::new(), pages: Vec::new() };
-        let run = match txn.piece() {
+        let new = OpenLargeTxn { id: txn.id(), db_size: txn.db_size(), parts: Vec::new(), pages: Vec::new() };
+        let large_txn = match txn.piece() {
             Piece::Part { sequence } => {
-                let run = if sequence == 0 { new } else { self.run.take_if(|run| run.id == txn.id())? };
-                self.run = Some(run).filter(|run| follows(run, sequence));
-                let run = self.run.as_mut()?;
-                run.parts.push(at.index);
-                run.pages.extend(own);
+                let large_txn = if sequence == 0 {
+                    new
+                } else {
+                    self.large_txn.take_if(|large_txn| large_txn.id == txn.id())?
+                };
+                self.large_txn = Some(large_txn).filter(|large_txn| follows(large_txn, sequence));
+                let large_txn = self.large_txn.as_mut()?;
+                large_txn.parts.push(at.index);
+                large_txn.pages.extend(own);
                 return None;
             }
-            Piece::Last(before) => self
-                .run
-                .take_if(|run| follows(run, before.parts) && run.pages.len() == before.pages as usize)?,
+            Piece::Last(before) => self.large_txn.take_if(|large_txn| {
+                follows(large_txn, before.parts) && large_txn.pages.len() == before.pages as usize
+            })?,
             Piece::Complete => new,
         };
-        self.run = None;
+        self.large_txn = None;
         let mut pages = self.newest().pages.clone();
         pages.resize(txn.db_size() as usize, Vec::new());
-        for (page, image) in run.pages.into_iter().chain(own) {
+        for (page, image) in large_txn.pages.into_iter().chain(own) {
             pages[page.0 as usize - 1] = image;
         }
-        self.versions.push(Version::new(at, Some(txn.id()), run.parts, pages));
+        self.versions.push(Version::new(at, Some(txn.id()), large_txn.parts, pages));
         self.versions.last()
     }
 
@@ -179,8 +184,8 @@ impl History {
         self.versions.iter().filter_map(|version| Some((version.txn?, version.position)))
     }
 
-    pub(super) fn has_open_run(&self) -> bool {
-        self.run.is_some()
+    pub(super) fn has_open_large_txn(&self) -> bool {
+        self.large_txn.is_some()
     }
 }
 

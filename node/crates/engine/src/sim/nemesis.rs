@@ -204,7 +204,7 @@ impl Nemesis {
                 aims.extend(rare.states());
                 faults.push(rng.pick(&Fault::PLAIN));
                 aims.push(rng.pick(&[
-                    State::OpenRun,
+                    State::OpenLargeTxn,
                     State::Committing,
                     State::StalledApp,
                     State::FreshRead,

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum State {
     /// The log has parts of a large transaction that is neither committed nor void.
-    OpenRun,
+    OpenLargeTxn,
     /// An app on the node waits for the outcome of its commit.
     Committing,
     /// An app on the node is stalled within a transaction.
@@ -49,7 +49,7 @@ const IMPOSSIBLE: &[(State, State, &str)] = &[
 
 impl State {
     pub(super) const ALL: [State; 17] = [
-        State::OpenRun,
+        State::OpenLargeTxn,
         State::Committing,
         State::StalledApp,
         State::FreshRead,
@@ -126,7 +126,7 @@ fn uncovered_pairs_are_reported_unless_they_are_impossible() {
     let missing = Coverage::of([&without_leader[..]].into_iter()).unexpected();
     assert!(missing.contains(&(State::Leader, State::Fenced)));
     assert!(!missing.contains(&(State::Leader, State::Election)));
-    assert!(!missing.contains(&(State::OpenRun, State::Fenced)));
+    assert!(!missing.contains(&(State::OpenLargeTxn, State::Fenced)));
     let impossible = [State::Leader.bit() | State::Election.bit()];
     assert!(
         Coverage::of([&impossible[..]].into_iter()).unexpected().contains(&(State::Leader, State::Election))

@@ -6,7 +6,7 @@ use super::launcher::Launcher;
 use super::orphans::{Orphans, send_signal};
 use super::probe::{self, AwaitedListener};
 use super::signals::{as_stop_signal, forward, is_from_terminal};
-use super::state::RunState;
+use super::state::InstanceState;
 use crate::config::RunConfig;
 use nix::sys::signal::Signal;
 use nix::unistd::{Pid, getpgid};
@@ -26,7 +26,7 @@ pub(super) struct RunningApp {
     child: Child,
     _group: GroupGuard,
     orphans: Orphans,
-    state: RunState,
+    state: InstanceState,
     diagnosis: Diagnosis,
     /// The supervisor's fault, which ends with this run.
     _refusal: Arc<Mutex<Option<RaisedFault>>>,
@@ -80,7 +80,7 @@ impl RunningApp {
             listening,
             listeners,
             orphans,
-            state: RunState::default(),
+            state: InstanceState::default(),
             diagnosis,
             stop_timeout: Duration::from_secs(args.stop_timeout),
             has_terminal,

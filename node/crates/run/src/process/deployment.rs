@@ -240,7 +240,7 @@ impl Deployment {
     }
 
     /// Returns the command line and the changes of the environment for a start.
-    pub(super) fn begin_run(&mut self) -> (Vec<OsString>, VariableChanges) {
+    pub(super) fn begin_instance(&mut self) -> (Vec<OsString>, VariableChanges) {
         self.find_new_links();
         self.former.clear();
         self.history.record_start(self.release.clone());

@@ -180,7 +180,7 @@ impl<'a> Launcher<'a> {
         refusal: Weak<Mutex<Option<RaisedFault>>>,
     ) -> anyhow::Result<Child> {
         let mut command = Command::new("/proc/self/exe");
-        let (words, changes) = lock(&self.deployment).begin_run();
+        let (words, changes) = lock(&self.deployment).begin_instance();
         command.args(["exec-app", "--"]).args(words);
         for (name, value) in &changes {
             command.env_remove(name).envs(value.as_ref().map(|value| (name, value)));

@@ -68,16 +68,16 @@ struct Sidecar<'a> {
     relay: Option<(&'static str, OsString)>,
 }
 
-/// The run of the app that a process belongs to.
+/// The instance of the app that a process belongs to.
 #[derive(Clone, Copy, PartialEq)]
-struct PrimaryRun {
+struct PrimaryInstance {
     claim: u64,
     exits: u64,
 }
 
-impl PrimaryRun {
-    fn of(heartbeat: &AppHeartbeat) -> Option<PrimaryRun> {
-        Some(PrimaryRun { claim: heartbeat.running_claim()?, exits: heartbeat.primary.as_ref()?.exits })
+impl PrimaryInstance {
+    fn of(heartbeat: &AppHeartbeat) -> Option<PrimaryInstance> {
+        Some(PrimaryInstance { claim: heartbeat.running_claim()?, exits: heartbeat.primary.as_ref()?.exits })
     }
 }
 
@@ -141,9 +141,9 @@ impl Sidecar<'_> {
                 signal = signals.next_stop() => return Ok((ending_of(signal), 128 + signal as u8)),
                 joined = async { sleep(backoff).await; self.join().await } => joined?,
             };
-            let Some((run, paths)) = joined else { return Ok((Ending::Retired, 0)) };
+            let Some((instance, paths)) = joined else { return Ok((Ending::Retired, 0)) };
             let began = Instant::now();
-            let exit = self.run_process(run, paths, signals).await;
+            let exit = self.run_process(instance, paths, signals).await;
             self.heartbeats.update(|next| next.claim = None);
             let (failed, reason) = match exit {
                 Ok(SidecarExit { status, signal: Some(signal), interruption }) => {
@@ -197,8 +197,8 @@ impl Sidecar<'_> {
         });
     }
 
-    /// Waits until the primary admits this command. Returns its run and its paths; `None` if a job is skipped.
-    async fn join(&self) -> anyhow::Result<Option<(PrimaryRun, AppPaths)>> {
+    /// Waits until the primary admits this command. Returns its instance and its paths; `None` if a job is skipped.
+    async fn join(&self) -> anyhow::Result<Option<(PrimaryInstance, AppPaths)>> {
         let (heartbeats, is_worker) = (&self.heartbeats, self.args.restart);
         let admitted = async {
             loop {
@@ -233,7 +233,7 @@ impl Sidecar<'_> {
         };
         let paths = paths
             .with_context(|| format!("the paths of {} are too many for --with, or aren't UTF-8", self.app))?;
-        Ok(Some((PrimaryRun { claim, exits }, paths)))
+        Ok(Some((PrimaryInstance { claim, exits }, paths)))
     }
 
     /// Says why the process doesn't start. Returns only for a job: it is skipped, or fails.
@@ -290,11 +290,11 @@ impl Sidecar<'_> {
     /// Runs the process until it ends or the app leaves, and has its files stored.
     async fn run_process(
         &self,
-        run: PrimaryRun,
+        instance: PrimaryInstance,
         paths: AppPaths,
         signals: &mut Signals,
     ) -> anyhow::Result<SidecarExit> {
-        let (claim, data_dir) = (run.claim, &self.config.data_dir);
+        let (claim, data_dir) = (instance.claim, &self.config.data_dir);
         Deployment::new(self.args, data_dir).refresh(StartOrigin::Other)?;
         let args = &RunConfig {
             db: deployment::link_releases(&paths)?,
@@ -321,11 +321,11 @@ impl Sidecar<'_> {
         self.relay.iter().for_each(|variable| launcher.set_variable(variable.clone()));
         tokio::select! {
             biased;
-            why = self.wait_evicted(run) => bail!(why),
+            why = self.wait_evicted(instance) => bail!(why),
             () = launcher.refresh_links() => {}
         }
         let monitor = FileMonitor::new(args, data_dir, launcher.unpacked())?;
-        let mut exit = monitor.observe(&self.report, self.drive(run, args, &launcher, signals)).await?;
+        let mut exit = monitor.observe(&self.report, self.drive(instance, args, &launcher, signals)).await?;
         if !args.files.is_empty() {
             let flush = AppHeartbeat {
                 app: self.app.to_owned(),
@@ -346,9 +346,10 @@ impl Sidecar<'_> {
     }
 
     /// Returns once the process must end, with the reason. Cancel safe.
-    async fn wait_evicted(&self, run: PrimaryRun) -> String {
-        let is_over =
-            |state: &HeartbeatState| state.is_lost || primary(state).and_then(PrimaryRun::of) != Some(run);
+    async fn wait_evicted(&self, instance: PrimaryInstance) -> String {
+        let is_over = |state: &HeartbeatState| {
+            state.is_lost || primary(state).and_then(PrimaryInstance::of) != Some(instance)
+        };
         self.heartbeats
             .wait_for(|state| is_over(state).then(|| format!("{} has stopped on this machine", self.app)))
             .await
@@ -356,13 +357,13 @@ impl Sidecar<'_> {
 
     async fn drive(
         &self,
-        run: PrimaryRun,
+        instance: PrimaryInstance,
         args: &RunConfig,
         launcher: &Launcher<'_>,
         signals: &mut Signals,
     ) -> anyhow::Result<SidecarExit> {
         let mut kills = launcher.kill_reason.subscribe();
-        let mut process = RunningApp::spawn(args, launcher, Some(run.claim))?;
+        let mut process = RunningApp::spawn(args, launcher, Some(instance.claim))?;
         self.report.send_modify(|report| {
             (report.since, report.phase) = (report.since.or(Some(unix_millis())), Some(AppPhase::Healthy))
         });
@@ -370,7 +371,7 @@ impl Sidecar<'_> {
         loop {
             let interrupted = async {
                 tokio::select! {
-                    why = self.wait_evicted(run) => Some(why),
+                    why = self.wait_evicted(instance) => Some(why),
                     Ok(why) = kills.wait_for(Option::is_some) => why.clone(),
                 }
             };
@@ -391,7 +392,7 @@ impl Sidecar<'_> {
                         process.terminate();
                     }
                 }
-                () = self.heartbeats.wait_lost(run.claim), if !is_lost => {
+                () = self.heartbeats.wait_lost(instance.claim), if !is_lost => {
                     is_lost = true;
                     process.kill_at = self.heartbeats.state().kill_at;
                 }

@@ -22,9 +22,9 @@ struct StopRequest {
     at: Instant,
 }
 
-/// The state of a run.
+/// The state of an instance of the app.
 #[derive(Debug, Default)]
-pub(crate) struct RunState {
+pub(crate) struct InstanceState {
     /// The app's exit status, once it has ended.
     pub status: Option<ExitStatus>,
     /// Whether this command has sent SIGTERM.
@@ -36,7 +36,7 @@ pub(crate) struct RunState {
     stop_request: Option<StopRequest>,
 }
 
-impl RunState {
+impl InstanceState {
     /// Records a stop signal. Returns whether the signal must stop the orphans too; background processes ignore the
     /// terminal's SIGHUP.
     pub(crate) fn record_signal(&mut self, signal: Signal) -> bool {
@@ -93,19 +93,19 @@ mod tests {
 
     const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-    fn ended(code: i32) -> RunState {
-        let mut state = RunState::default();
+    fn ended(code: i32) -> InstanceState {
+        let mut state = InstanceState::default();
         state.record_exit(ExitStatus::from_raw(code << 8));
         state
     }
 
     #[test]
     fn orphans_keep_running_only_if_the_app_succeeded() {
-        assert_eq!(RunState::default().orphan_signal(STOP_TIMEOUT, false), None);
+        assert_eq!(InstanceState::default().orphan_signal(STOP_TIMEOUT, false), None);
         assert_eq!(ended(0).orphan_signal(STOP_TIMEOUT, false), None);
         assert_eq!(ended(3).orphan_signal(STOP_TIMEOUT, false), Some(Signal::SIGTERM));
         assert_eq!(ended(3).orphan_signal(STOP_TIMEOUT, true), None);
-        let moved = RunState { is_terminated: true, ..ended(0) };
+        let moved = InstanceState { is_terminated: true, ..ended(0) };
         assert_eq!(moved.orphan_signal(STOP_TIMEOUT, true), Some(Signal::SIGTERM));
         let mut stopped = ended(0);
         assert!(
@@ -121,7 +121,7 @@ mod tests {
         for (signal, is_request) in
             [(Signal::SIGHUP, false), (Signal::SIGQUIT, false), (Signal::SIGINT, true)]
         {
-            let mut state = RunState::default();
+            let mut state = InstanceState::default();
             state.record_signal(signal);
             state.record_termination();
             assert_eq!(state.stop_request(Duration::MAX).is_some(), is_request);
@@ -131,7 +131,7 @@ mod tests {
     /// Regression: Gunicorn and others reload on SIGHUP. If one failed days later, it wasn't restarted.
     #[tokio::test(start_paused = true)]
     async fn a_hangup_that_the_app_survives_is_not_a_stop_request() {
-        let mut state = RunState::default();
+        let mut state = InstanceState::default();
         assert!(state.record_signal(Signal::SIGHUP));
         assert_eq!(state.stop_request(STOP_TIMEOUT), Some(Signal::SIGHUP));
         tokio::time::advance(STOP_TIMEOUT).await;

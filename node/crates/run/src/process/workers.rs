@@ -1,8 +1,8 @@
 //! The workers of `quire run --file`. Each is a `quire run --with`, as under systemd.
 //!
-//! All descendants of this command count as the app's, and end with each of its runs. So the workers belong to a manager
-//! process that is detached by a double fork. The two share a socket pair: when this command's end closes, even by SIGKILL,
-//! the manager stops the workers, and its own end closes once they have exited.
+//! All descendants of this command count as the app's, and end with each of its instances. So the workers belong to a
+//! manager process that is detached by a double fork. The two share a socket pair: when this command's end closes, even
+//! by SIGKILL, the manager stops the workers, and its own end closes once they have exited.
 
 use super::signals::forward;
 use crate::cluster::report::app_startup;

@@ -21,7 +21,7 @@ pub(crate) struct Logged {
 pub(crate) enum Entry {
     /// A committed transaction, or the last part of one.
     Transaction(Logged),
-    /// A part of the unfinished large transaction (the open run).
+    /// A part of the open large transaction.
     Part(Logged),
     /// A transaction or a part that wasn't accepted.
     Skipped {

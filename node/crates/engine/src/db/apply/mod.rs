@@ -24,7 +24,7 @@ use crate::db::recent::{REMEMBERED, remember};
 use crate::db::storage::side_file::{RING_LEN, Record};
 use crate::runtime::clock;
 use commit::{Commit, Unpublished};
-use parts::{PartPages, RunParts};
+use parts::{LargeTxnParts, PartPages};
 use queue::{Queue, Work};
 use quire_node_core::heads::HeadAt;
 use quire_node_core::lease::SessionId;
@@ -41,8 +41,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct ApplyState {
     /// The head after the last dispatched entry; `None` while a replay hasn't reached it.
     head: Option<HeadAt>,
-    /// The parts of the unfinished large transaction (the open run).
-    run: RunParts,
+    /// The parts of the open large transaction.
+    large_txn: LargeTxnParts,
     queue: Queue,
     /// Whether the queue is registered as long in the node's backlog.
     is_long: bool,
@@ -98,7 +98,7 @@ impl ApplyState {
     pub(crate) fn new(recent: VecDeque<Record>, is_behind: bool) -> ApplyState {
         ApplyState {
             head: None,
-            run: RunParts::default(),
+            large_txn: LargeTxnParts::default(),
             queue: Queue::default(),
             is_long: false,
             is_worker_running: false,
@@ -182,17 +182,17 @@ impl ApplyState {
     }
 }
 
-/// The head and the open run.
+/// The head and the open large transaction.
 impl ApplyState {
     pub(crate) fn head(&self) -> Option<HeadAt> {
         self.head
     }
 
-    /// Sets the head after an entry that is not a commit, and forgets parts outside the head's open run.
+    /// Sets the head after an entry that is not a commit, and forgets parts outside the head's open large transaction.
     pub(crate) fn set_head(&mut self, head: Option<HeadAt>) {
         self.head = head;
         if let Some(HeadAt { head, .. }) = head {
-            self.run.retain(head.runs.open());
+            self.large_txn.retain(head.large_txns.open());
         }
     }
 
@@ -201,22 +201,23 @@ impl ApplyState {
         self.head = head;
     }
 
-    pub(crate) fn run(&self) -> &RunParts {
-        &self.run
+    pub(crate) fn large_txn(&self) -> &LargeTxnParts {
+        &self.large_txn
     }
 
     /// Restores the parts from before the database's files were rebuilt.
-    pub(crate) fn restore_run(&mut self, run: RunParts) {
-        self.run = run;
+    pub(crate) fn restore_large_txn(&mut self, large_txn: LargeTxnParts) {
+        self.large_txn = large_txn;
     }
 
     pub(crate) fn add_part(&mut self, id: TxnId, sequence: u32, pages: Option<PartPages>) {
-        self.run.add(id, sequence, pages);
+        self.large_txn.add(id, sequence, pages);
     }
 
-    /// Ends the open run, as a transaction commits. Returns that transaction's earlier parts, unless some are missing.
-    pub(crate) fn end_run(&mut self, txn: &Transaction<'_>) -> Option<Vec<Arc<PartPages>>> {
-        std::mem::take(&mut self.run).before(txn)
+    /// Ends the open large transaction, as any transaction commits. Returns that transaction's earlier parts, unless
+    /// some are missing.
+    pub(crate) fn end_large_txn(&mut self, txn: &Transaction<'_>) -> Option<Vec<Arc<PartPages>>> {
+        std::mem::take(&mut self.large_txn).before(txn)
     }
 }
 

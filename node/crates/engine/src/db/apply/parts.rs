@@ -1,7 +1,7 @@
 //! Tracks the parts of a large transaction on this node, from the first part's entry until the last part commits.
 //!
 //! ```text
-//! log ──accepted part──► hashes ──► open run ──last part──► queue ──► worker: publish, with pages from the log
+//! log ──accepted part──► hashes ──► open txn ──last part──► queue ──► worker: publish, with pages from the log
 //! ```
 //!
 //! A part's page images stay in the log; only 16 bytes per page are kept in memory. The log retains the images until
@@ -13,7 +13,7 @@ use crate::db::DbError;
 use crate::db::storage::Storage;
 use crate::db::storage::wal::TakePage;
 use quire_node_core::command::Command;
-use quire_node_core::run::Run;
+use quire_node_core::large_txn::LargeTxn;
 use quire_raft::Commands;
 use quire_vfs::fault;
 use quire_vfs::format::PageNo;
@@ -97,31 +97,31 @@ pub(crate) fn sweep(directory: &Path) -> Result<(), DbError> {
     Ok(())
 }
 
-/// The parts of the open run that this replica has received.
+/// The parts of the open large transaction that this replica has received.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RunParts {
+pub(crate) struct LargeTxnParts {
     id: TxnId,
     pages: Vec<Arc<PartPages>>,
 }
 
-impl RunParts {
+impl LargeTxnParts {
     pub(crate) fn parts(&self) -> u32 {
         self.pages.len() as u32
     }
 
-    /// Adds a part if it is the next one. The first part begins a new run.
+    /// Adds a part if it is the next one. The first part begins a new large transaction.
     pub(super) fn add(&mut self, id: TxnId, sequence: u32, pages: Option<PartPages>) {
         if sequence == 0 {
-            *self = RunParts { id, pages: Vec::new() };
+            *self = LargeTxnParts { id, pages: Vec::new() };
         }
         if (self.id, self.parts()) == (id, sequence) {
             self.pages.extend(pages.map(Arc::new));
         }
     }
 
-    /// Forgets the parts, unless they belong to the run `open`.
-    pub(crate) fn retain(&mut self, open: Option<&Run>) {
-        if open.is_none_or(|run| run.id != self.id) {
+    /// Forgets the parts, unless they belong to the large transaction `open`.
+    pub(crate) fn retain(&mut self, open: Option<&LargeTxn>) {
+        if open.is_none_or(|large_txn| large_txn.id != self.id) {
             self.pages = Vec::new();
         }
     }

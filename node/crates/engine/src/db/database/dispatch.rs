@@ -73,7 +73,7 @@ impl Database {
             Err(error) => return self.fence(state, &DbError::Format { path: self.path().to_owned(), error }),
         };
         let (id, is_large) = (txn.id(), txn.piece() != Piece::Complete);
-        let before = state.apply.end_run(&txn);
+        let before = state.apply.end_large_txn(&txn);
         let needs_record = logged.head.origin == self.context.node_id && !state.write.is_pipelined(id);
         let commit = Commit::new(logged, before, !is_large && !needs_record);
         self.step(state, |path| path.on_commit(index, id, base));

@@ -1,7 +1,7 @@
 //! Closes and drops a database, and preserves the state that must survive closing or rebuilding its files.
 
 use super::Database;
-use crate::db::apply::parts::RunParts;
+use crate::db::apply::parts::LargeTxnParts;
 use crate::db::apply::queue::Work;
 use crate::db::repair::verification::Verification;
 use crate::db::storage::side_file::{Durable, ScrubMark};
@@ -18,7 +18,7 @@ pub(crate) struct DatabaseSummary {
     pub durable: Durable,
     pub scrub: ScrubMark,
     pub verifications: VecDeque<Verification>,
-    pub large: RunParts,
+    pub large: LargeTxnParts,
 }
 
 impl Database {
@@ -31,7 +31,7 @@ impl Database {
         let is_complete = state.applied.is_complete()
             && state.apply.head().is_none_or(|at| at.head.last == state.applied.last())
             && state.apply.behind().is_none()
-            && state.apply.run().parts() == 0;
+            && state.apply.large_txn().parts() == 0;
         is_idle
             && is_complete
             && !state.health.is_fenced()
@@ -48,15 +48,15 @@ impl Database {
             durable: Durable { stamp: self.external.stamp_to_store(durable.stamp), ..durable },
             scrub: state.health.scrub_mark(),
             verifications: state.health.verifications().clone(),
-            large: state.apply.run().clone(),
+            large: state.apply.large_txn().clone(),
         }
     }
 
     /// Restores the state that was kept while the database was closed.
-    pub(in crate::db) fn resume(&self, verifications: VecDeque<Verification>, run: RunParts) {
+    pub(in crate::db) fn resume(&self, verifications: VecDeque<Verification>, large_txn: LargeTxnParts) {
         let mut state = self.state();
         state.health.restore_verifications(verifications);
-        state.apply.restore_run(run);
+        state.apply.restore_large_txn(large_txn);
     }
 
     /// Logs a failure of background work. A drop removes the files without waiting for such work, so its failures

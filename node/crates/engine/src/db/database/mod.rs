@@ -87,8 +87,8 @@ struct State {
 
 impl State {
     fn is_durable(&self) -> bool {
-        // The log must keep the entries that a fenced database has skipped, and the parts of an open run.
-        let is_complete = !self.health.is_fenced() && self.apply.run().parts() == 0;
+        // The log must keep the entries that a fenced database has skipped, and the parts of an open large transaction.
+        let is_complete = !self.health.is_fenced() && self.apply.large_txn().parts() == 0;
         self.apply.is_idle() && is_complete && self.applied.is_durable()
     }
 

@@ -96,7 +96,7 @@ impl Database {
             wal_bytes,
             wal_kept_by_reader: state.growth.wal_reader().is_some(),
             long_read: state.growth.long_read(),
-            unfinished_parts: state.apply.run().parts(),
+            unfinished_parts: state.apply.large_txn().parts(),
             queued: state.apply.queued() + usize::from(state.apply.is_worker_running()),
             lagging: state.apply.stalled_for().map(|stalled| {
                 let seconds = stalled.as_secs();

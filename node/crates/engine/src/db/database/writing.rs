@@ -6,9 +6,9 @@ use crate::db::apply::parts;
 use crate::db::apply::queue::Work;
 use crate::runtime::clock;
 use quire_node_core::heads::Fate;
+use quire_node_core::large_txn::LastPart;
 use quire_node_core::lease::{Lease, ProbeReply, SessionId};
 use quire_node_core::rule::Candidate;
-use quire_node_core::run::LastPart;
 use quire_node_util::process;
 use quire_node_writers::{
     ClusterView, CoveredCommits, PendingPiece, PreparedProposal, ProposalError, ReplicaPosition, Resolution,
@@ -238,9 +238,11 @@ impl Database {
         let delta = PageHashes::delta(txn.db_size(), txn.pages());
         let state = &mut *self.state();
         let route = self.step(state, |path| path.route(session, token, txn.page_size()))?;
-        let before = match state.apply.head().and_then(|at| at.head.runs.open().copied()) {
+        let before = match state.apply.head().and_then(|at| at.head.large_txns.open().copied()) {
             _ if sequence == 0 => 0,
-            Some(run) if run.id == txn.id() && run.before.parts == sequence => run.before.pages,
+            Some(large_txn) if large_txn.id == txn.id() && large_txn.before.parts == sequence => {
+                large_txn.before.pages
+            }
             _ => return Err(ProposalError::LargeTxnInterrupted),
         };
         let bytes = (u64::from(before) + txn.page_count() as u64) * u64::from(self.page_size.get());
@@ -342,8 +344,9 @@ fn complete_delta(
 ) -> Result<HashDelta, ProposalError> {
     let Lease { head: base, term, .. } = route.lease;
     let entry = Candidate { index: u64::MAX, term, base, lease_term: term, is_chained: false };
-    let is_complete = |last| state.apply.head().is_some_and(|at| at.head.runs.is_complete(&entry, &last));
-    let before = state.apply.run().before(txn).filter(|_| LastPart::of(txn).is_none_or(is_complete));
+    let is_complete =
+        |last| state.apply.head().is_some_and(|at| at.head.large_txns.is_complete(&entry, &last));
+    let before = state.apply.large_txn().before(txn).filter(|_| LastPart::of(txn).is_none_or(is_complete));
     let before = before.ok_or(ProposalError::LargeTxnIncomplete)?;
     // The VFS sends every page by which the database grew, except the lock-byte page.
     let pages = txn.before().pages as usize + txn.page_count();

@@ -7,7 +7,7 @@
 
 use crate::db::DbError;
 use crate::db::apply::entry::Entry;
-use crate::db::apply::parts::RunParts;
+use crate::db::apply::parts::LargeTxnParts;
 use crate::db::database::DatabaseStatus;
 use crate::db::database::lifecycle::DatabaseSummary;
 use crate::db::recent::remember;
@@ -34,8 +34,8 @@ pub(super) struct Closed {
     /// The progress of the background scrub.
     pub scrub: ScrubMark,
     pub verifications: VecDeque<Verification>,
-    /// The parts of the open run, kept while the database's files are rebuilt.
-    pub large: RunParts,
+    /// The parts of the open large transaction, kept while the database's files are rebuilt.
+    pub large: LargeTxnParts,
     /// Why the last attempt to open the database failed.
     pub failure: Option<String>,
     /// Whether creating the files has failed, so that opening the database must create them first.
@@ -50,7 +50,7 @@ impl Closed {
             durable,
             scrub,
             verifications: VecDeque::new(),
-            large: RunParts::default(),
+            large: LargeTxnParts::default(),
             failure: None,
             needs_creation: false,
         }

@@ -406,9 +406,9 @@ impl SideFile {
     /// Writes page hashes, and syncs them before the slot that refers to them is written: a power cut may persist only
     /// the later of two unsynced writes.
     pub(crate) fn write_hashes(&self, hashes: &[(PageNo, u64)]) -> Result<(), DbError> {
-        for run in hashes.chunk_by(|a, b| b.0.0 == a.0.0 + 1) {
-            let bytes: Vec<u8> = run.iter().flat_map(|(_, hash)| hash.to_le_bytes()).collect();
-            let at = HASHES_OFFSET + 8 * (u64::from(run[0].0.0) - 1);
+        for range in hashes.chunk_by(|a, b| b.0.0 == a.0.0 + 1) {
+            let bytes: Vec<u8> = range.iter().flat_map(|(_, hash)| hash.to_le_bytes()).collect();
+            let at = HASHES_OFFSET + 8 * (u64::from(range[0].0.0) - 1);
             self.file.write_all_at(&bytes, at).map_err(DbError::io(&self.path, "writing hashes"))?;
         }
         self.sync()

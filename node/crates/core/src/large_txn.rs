@@ -1,20 +1,20 @@
-//! Runs: large transactions that take several entries. Parts numbered 0, 1, 2 … are followed by a last part: an
-//! ordinary transaction entry that counts the parts before it. Only the last part changes the database.
+//! Large transactions, which take several entries. Parts numbered 0, 1, 2 … are followed by a last part: an ordinary
+//! transaction entry that counts the parts before it. Only the last part changes the database.
 //!
-//! A database has at most one run open. A run takes effect only if it is unbroken:
+//! A database has at most one large transaction open. It takes effect only if it is unbroken:
 //!
-//! - every part has the run's id, base, lease term and database size, and the next sequence number;
+//! - every part has the same id, base, lease term and database size, and the next sequence number;
 //! - every part was appended in the term of its lease, while its base was the database's last entry (the commit rule,
 //!   [`super::rule`], applied to each part as for a transaction);
 //! - pages ascend from part to part, so that each occurs once.
 //!
-//! An open run is *void* as soon as one of its own parts breaks these rules, another transaction is applied, another
-//! run begins, an entry of a new term has committed, or it is declared void. A last part whose run is void or
-//! incomplete is skipped on every node: its transaction is definitely refused. Parts that belong to no open run are
-//! skipped, too.
+//! It is *void* as soon as one of its own parts breaks these rules, another transaction is applied, another large one
+//! begins, an entry of a new term has committed, or it is declared void. If it is void or incomplete, its last part is
+//! skipped on every node: the transaction is definitely refused. Parts that belong to no open transaction are skipped,
+//! too.
 //!
-//! The open run is part of the database's head ([`super::head`]), so every node reaches the same results, whichever
-//! parts its replica has.
+//! The open transaction is part of the database's head ([`super::head`]), so every node reaches the same results,
+//! whichever parts its replica has.
 
 use super::rule::Candidate;
 use quire_vfs::format::PageNo;
@@ -67,7 +67,7 @@ impl LastPart {
 
 /// The parts of a large transaction so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Run {
+pub struct LargeTxn {
     /// The transaction's id.
     pub id: TxnId,
     pub(crate) base: u64,
@@ -81,75 +81,77 @@ pub struct Run {
     pub before: PartTotals,
 }
 
-/// Tracks the open run of a database, of which there is at most one.
+/// Tracks the open large transaction of a database, of which there is at most one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Runs {
-    open: Option<Run>,
+pub struct LargeTxnTracker {
+    open: Option<LargeTxn>,
 }
 
-impl From<Option<Run>> for Runs {
-    fn from(open: Option<Run>) -> Runs {
-        Runs { open }
+impl From<Option<LargeTxn>> for LargeTxnTracker {
+    fn from(open: Option<LargeTxn>) -> LargeTxnTracker {
+        LargeTxnTracker { open }
     }
 }
 
-impl Run {
-    /// Whether `entry`, whose pages begin at `first`, can continue this run.
+impl LargeTxn {
+    /// Whether `entry`, whose pages begin at `first`, can continue this large transaction.
     fn is_continued_by(&self, entry: &Candidate, db_size: u32, first: PageNo) -> bool {
         (self.base, self.term, self.db_size) == (entry.base, entry.lease_term, db_size) && self.last < first
     }
 }
 
-impl Runs {
+impl LargeTxnTracker {
     /// The run that is neither committed nor void, if there is one.
-    pub fn open(&self) -> Option<&Run> {
+    pub fn open(&self) -> Option<&LargeTxn> {
         self.open.as_ref()
     }
 
-    /// Adds the next part in log order, which the commit rule has accepted. Returns true if the part begins a run or
-    /// continues the open one.
+    /// Adds the next part in log order, which the commit rule has accepted. Returns true if the part begins a large
+    /// transaction or continues the open one.
     pub(crate) fn part(&mut self, entry: &Candidate, part: &Part) -> bool {
         let &Part { id, sequence, db_size, pages, fills, first, last } = part;
         if sequence == 0 {
             let before = PartTotals { parts: 1, pages, fills };
-            self.open = Some(Run { id, base: entry.base, term: entry.lease_term, db_size, last, before });
+            self.open =
+                Some(LargeTxn { id, base: entry.base, term: entry.lease_term, db_size, last, before });
             return true;
         }
-        let Some(run) = self.open.as_mut().filter(|run| run.id == id) else { return false };
-        if sequence != run.before.parts || !run.is_continued_by(entry, db_size, first) {
+        let Some(large_txn) = self.open.as_mut().filter(|large_txn| large_txn.id == id) else { return false };
+        if sequence != large_txn.before.parts || !large_txn.is_continued_by(entry, db_size, first) {
             self.open = None;
             return false;
         }
         // No overflow: pages ascend and are all within the database's size.
-        run.before.parts += 1;
-        run.before.pages += pages;
-        run.before.fills += fills;
-        run.last = last;
+        large_txn.before.parts += 1;
+        large_txn.before.pages += pages;
+        large_txn.before.fills += fills;
+        large_txn.last = last;
         true
     }
 
-    /// Whether the open run has all the parts that must precede `last`. The commit rule has already accepted `entry`.
+    /// Whether the open large transaction has all the parts that must precede `last`. The commit rule has already
+    /// accepted `entry`.
     pub fn is_complete(&self, entry: &Candidate, last: &LastPart) -> bool {
-        self.open.is_some_and(|run| {
-            (run.id, run.before) == (last.id, last.before)
-                && run.is_continued_by(entry, last.db_size, last.first)
+        self.open.is_some_and(|large_txn| {
+            (large_txn.id, large_txn.before) == (last.id, last.before)
+                && large_txn.is_continued_by(entry, last.db_size, last.first)
         })
     }
 
-    /// Notes that a transaction was applied, so that the database's last entry is `last`. A run on another base becomes
-    /// void.
+    /// Notes that a transaction was applied, so that the database's last entry is `last`. A large transaction on
+    /// another base becomes void.
     pub(crate) fn on_commit(&mut self, last: u64) {
-        self.open = self.open.filter(|run| run.base == last);
+        self.open = self.open.filter(|large_txn| large_txn.base == last);
     }
 
     /// Notes that an entry of this term has committed.
     pub(crate) fn new_term(&mut self, term: u64) {
-        self.open = self.open.filter(|run| run.term >= term);
+        self.open = self.open.filter(|large_txn| large_txn.term >= term);
     }
 
     /// Notes that a large transaction has ended without a commit.
     pub(crate) fn void(&mut self, id: TxnId) {
-        self.open = self.open.filter(|run| run.id != id);
+        self.open = self.open.filter(|large_txn| large_txn.id != id);
     }
 }
 
@@ -172,7 +174,7 @@ mod tests {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     struct Db {
         last: u64,
-        runs: Runs,
+        large_txns: LargeTxnTracker,
         term: u64,
         /// Index and id of the last large transaction that was applied.
         large: Option<(u64, TxnId)>,
@@ -180,30 +182,30 @@ mod tests {
 
     impl Db {
         fn new(last: u64) -> Db {
-            Db { last, runs: Runs::default(), term: 0, large: None }
+            Db { last, large_txns: LargeTxnTracker::default(), term: 0, large: None }
         }
 
         fn take(&mut self, index: u64, term: u64, entry: &Entry) {
             if term > self.term {
                 self.term = term;
-                self.runs.new_term(term);
+                self.large_txns.new_term(term);
             }
             match entry {
                 Entry::Part { part, base, lease_term } => {
                     let candidate =
                         Candidate { index, term, base: *base, lease_term: *lease_term, is_chained: false };
                     if validate(self.last, &candidate) == Verdict::Apply {
-                        self.runs.part(&candidate, part);
+                        self.large_txns.part(&candidate, part);
                     }
                 }
                 Entry::Last { last, base, lease_term } => {
                     let candidate =
                         Candidate { index, term, base: *base, lease_term: *lease_term, is_chained: false };
                     if validate(self.last, &candidate) == Verdict::Apply
-                        && self.runs.is_complete(&candidate, last)
+                        && self.large_txns.is_complete(&candidate, last)
                     {
                         self.last = index;
-                        self.runs.on_commit(index);
+                        self.large_txns.on_commit(index);
                         self.large = Some((index, last.id));
                     }
                 }
@@ -212,10 +214,10 @@ mod tests {
                         Candidate { index, term, base: *base, lease_term: *lease_term, is_chained: false };
                     if validate(self.last, &candidate) == Verdict::Apply {
                         self.last = index;
-                        self.runs.on_commit(index);
+                        self.large_txns.on_commit(index);
                     }
                 }
-                Entry::Void(id) => self.runs.void(*id),
+                Entry::Void(id) => self.large_txns.void(*id),
                 Entry::Other => {}
             }
         }
@@ -226,7 +228,7 @@ mod tests {
     }
 
     /// Generates a log with faults. Each step selects the kind of entry (0 to 9), its writer, and a fault. Most
-    /// entries continue what the log's own state suggests, so that runs do get long and complete.
+    /// entries continue what the log's own state suggests, so that large transactions do get long and complete.
     fn log(steps: &[(u8, u8, u8)]) -> (Vec<(u64, Entry)>, Vec<Db>) {
         let mut db = Db::new(0);
         let (mut entries, mut states, mut term) = (vec![], vec![db], 1);
@@ -235,12 +237,12 @@ mod tests {
             let fault = |this: u8| u64::from(wrong == this);
             let base = db.last.saturating_sub(fault(1));
             let lease_term = term - fault(2).min(term);
-            let run = db.runs.open().copied().filter(|_| wrong != 3);
-            let before = run.map_or(PartTotals::default(), |run| run.before);
-            let first = PageNo(run.map_or(1, |run| run.last.0 + 1) - fault(4) as u32);
+            let large_txn = db.large_txns.open().copied().filter(|_| wrong != 3);
+            let before = large_txn.map_or(PartTotals::default(), |large_txn| large_txn.before);
+            let first = PageNo(large_txn.map_or(1, |large_txn| large_txn.last.0 + 1) - fault(4) as u32);
             let db_size = 1000 + fault(5) as u32;
-            let id = match run {
-                Some(run) if wrong != 6 => run.id,
+            let id = match large_txn {
+                Some(large_txn) if wrong != 6 => large_txn.id,
                 _ => id(who),
             };
             let entry = match what {
@@ -268,7 +270,8 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
         /// A restarted node reaches the same state as a node that never stopped. It may start from any earlier state of
-        /// the database, and replay from any entry up to that state, as long as it skips no part of an open run.
+        /// the database, and replay from any entry up to that state, as long as it skips no part of an open large
+        /// transaction.
         #[test]
         fn replay_from_anywhere_ends_in_the_same_state(
             steps in proptest::collection::vec((0u8..10, 0u8..3, 0u8..24), 0..60),
@@ -277,8 +280,8 @@ mod tests {
         ) {
             let (entries, states) = log(&steps);
             let at = at.index(states.len());
-            // While a run is open, the durable index is at most the run's base.
-            let bound = if states[at].runs.open().is_some() { states[at].last as usize } else { at };
+            // While a large transaction is open, the durable index is at most the large transaction's base.
+            let bound = if states[at].large_txns.open().is_some() { states[at].last as usize } else { at };
             let from = from.index(bound + 1);
             let mut replayed = Db { large: states[at].large, ..Db::new(states[at].last) };
             for (n, (term, entry)) in entries.iter().enumerate().skip(from) {
@@ -321,14 +324,14 @@ mod tests {
         }
     }
 
-    /// The generator above does produce runs that commit.
+    /// The generator above does produce large transactions that commit.
     #[test]
     fn logs_have_large_transactions() {
         let (_, states) =
             log(&[(0, 1, 20), (1, 2, 20), (8, 0, 6), (2, 0, 20), (5, 1, 20), (0, 1, 20), (9, 1, 20)]);
         let last = states.last().unwrap();
-        assert_eq!((last.large, last.last, last.runs.open()), (Some((5, id(1))), 5, None));
-        assert_eq!(states[6].runs.open().map(|run| run.before.parts), Some(1));
+        assert_eq!((last.large, last.last, last.large_txns.open()), (Some((5, id(1))), 5, None));
+        assert_eq!(states[6].large_txns.open().map(|large_txn| large_txn.before.parts), Some(1));
     }
 
     fn part(id: TxnId, sequence: u32, first: u32) -> Part {
@@ -338,22 +341,22 @@ mod tests {
     #[test]
     fn a_run_case_by_case() {
         let entry = Candidate { index: 12, term: 3, base: 7, lease_term: 3, is_chained: false };
-        let mut runs = Runs::default();
-        assert!(!runs.part(&entry, &part(id(1), 1, 5)));
-        assert!(runs.part(&entry, &part(id(1), 0, 5)));
-        assert!(runs.part(&entry, &part(id(1), 1, 10)));
-        // Entries of another transaction don't affect the open run.
-        assert!(!runs.part(&entry, &part(id(2), 4, 50)));
-        runs.void(id(2));
-        runs.new_term(3);
-        runs.on_commit(7);
+        let mut large_txns = LargeTxnTracker::default();
+        assert!(!large_txns.part(&entry, &part(id(1), 1, 5)));
+        assert!(large_txns.part(&entry, &part(id(1), 0, 5)));
+        assert!(large_txns.part(&entry, &part(id(1), 1, 10)));
+        // Entries of another transaction don't affect the open large transaction.
+        assert!(!large_txns.part(&entry, &part(id(2), 4, 50)));
+        large_txns.void(id(2));
+        large_txns.new_term(3);
+        large_txns.on_commit(7);
         let last = LastPart {
             id: id(1),
             before: PartTotals { parts: 2, pages: 4, fills: 2 },
             db_size: 100,
             first: PageNo(15),
         };
-        assert!(runs.is_complete(&entry, &last));
+        assert!(large_txns.is_complete(&entry, &last));
         for wrong in [
             LastPart { id: id(2), ..last },
             LastPart { before: PartTotals { parts: 1, ..last.before }, ..last },
@@ -362,19 +365,19 @@ mod tests {
             LastPart { db_size: 99, ..last },
             LastPart { first: PageNo(14), ..last },
         ] {
-            assert!(!runs.is_complete(&entry, &wrong), "{wrong:?}");
+            assert!(!large_txns.is_complete(&entry, &wrong), "{wrong:?}");
         }
-        assert!(!runs.is_complete(&Candidate { lease_term: 4, term: 4, ..entry }, &last));
+        assert!(!large_txns.is_complete(&Candidate { lease_term: 4, term: 4, ..entry }, &last));
 
         for end in [
-            |runs: &mut Runs| runs.on_commit(8),
-            |runs: &mut Runs| runs.new_term(4),
-            |runs: &mut Runs| runs.void(id(1)),
+            |large_txns: &mut LargeTxnTracker| large_txns.on_commit(8),
+            |large_txns: &mut LargeTxnTracker| large_txns.new_term(4),
+            |large_txns: &mut LargeTxnTracker| large_txns.void(id(1)),
         ] {
-            let mut runs = runs;
-            end(&mut runs);
-            assert_eq!(runs.open(), None);
-            assert!(!runs.is_complete(&entry, &last));
+            let mut large_txns = large_txns;
+            end(&mut large_txns);
+            assert_eq!(large_txns.open(), None);
+            assert!(!large_txns.is_complete(&entry, &last));
         }
         for broken in [
             (entry, part(id(1), 1, 10)),
@@ -384,11 +387,11 @@ mod tests {
             (Candidate { lease_term: 2, ..entry }, part(id(1), 2, 15)),
             (entry, Part { db_size: 99, ..part(id(1), 2, 15) }),
         ] {
-            let mut runs = runs;
-            assert!(!runs.part(&broken.0, &broken.1), "{broken:?}");
-            assert_eq!(runs.open(), None, "{broken:?}");
+            let mut large_txns = large_txns;
+            assert!(!large_txns.part(&broken.0, &broken.1), "{broken:?}");
+            assert_eq!(large_txns.open(), None, "{broken:?}");
         }
-        assert!(runs.part(&entry, &part(id(2), 0, 1)), "a new run replaces it");
-        assert!(!runs.is_complete(&entry, &last));
+        assert!(large_txns.part(&entry, &part(id(2), 0, 1)), "a new run replaces it");
+        assert!(!large_txns.is_complete(&entry, &last));
     }
 }
