@@ -3,10 +3,10 @@
 //! A path that isn't replicated yet has its real content where the app ran last. So that node, the *last holder*, adds and
 //! removes paths, by starting the app with other flags:
 //!
-//! - A command with a new path imports nothing until it has the claim, or the last holder has added that path.
-//! - On another node, a command whose paths differ isn't ready. It leaves a free claim to the last holder, unless that is
+//! - A runner with a new path imports nothing until it has the claim, or the last holder has added that path.
+//! - On another node, a runner whose paths differ isn't ready. It leaves a free claim to the last holder, unless that is
 //!   lost or stays away for [`HOLDER_TIMEOUT`].
-//! - If such a command starts the app after all, it adds its paths, but removes none. The app is degraded while it lacks one.
+//! - If such a runner starts the app after all, it adds its paths, but removes none. The app is degraded while it lacks one.
 //!
 //! `data/model.rs` checks this for all orders of restarts.
 
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How long a free claim is kept for the last holder. That covers a restart of its command and its node.
+/// How long a free claim is kept for the last holder. That covers a restart of its runner and its node.
 pub const HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Paths, by the names that they have on all machines: `NAME` for `--db`, `NAME.dir` for `--dir`, and `NAME/` for `--files`.
@@ -30,7 +30,7 @@ pub type PathNames = BTreeSet<String>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppData {
-    /// What each command of the app should have.
+    /// What each runner of the app should have.
     pub paths: PathNames,
     /// The node that has started the app last; `None` after a restore.
     pub holder: Option<u64>,
@@ -48,7 +48,7 @@ pub enum DataKind {
     Files,
 }
 
-/// An import that a command has yet to make, as a hash of its app and its kind. A collision only makes an app wait.
+/// An import that a runner has yet to make, as a hash of its app and its kind. A collision only makes an app wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingImport(pub u32);
 
@@ -78,17 +78,17 @@ impl AppData {
         AppData { paths: kept | paths, holder: Some(node), missing: kept - paths }
     }
 
-    /// Whether a command may import its paths without the claim.
+    /// Whether a runner may import its paths without the claim.
     pub fn may_import(&self, paths: &PathNames) -> bool {
         paths.is_subset(&self.paths)
     }
 
-    /// The node to which a command must leave a claim that has been free for this long.
+    /// The node to which a runner must leave a claim that has been free for this long.
     pub fn awaited_holder(&self, node: u64, paths: &PathNames, vacancy: Duration) -> Option<u64> {
         self.holder.filter(|holder| *holder != node && *paths != self.paths && vacancy < HOLDER_TIMEOUT)
     }
 
-    /// What is wrong with the paths of a node's command. `label` gives a node's name.
+    /// What is wrong with the paths of a node's runner. `label` gives a node's name.
     pub fn fault(
         &self,
         node: u64,

@@ -1,10 +1,10 @@
-//! How the commands of a `--single` app on one machine stay within its claim.
+//! How the runners of a `--single` app on one machine stay within its claim.
 //!
 //! The *primary* is the `quire run --single` that requests the claim. A *sidecar* is a `quire run --with`. Each sends an
 //! [`AppHeartbeat`] to the node whenever that changes, and at each [`HEARTBEAT_INTERVAL`]. The node only keeps the last
 //! one of each connection, and derives its responses from those. Both are JSON, and unknown keys are ignored.
 //!
-//! - **Expiry.** A response says how long the claim lasts. A command counts that time from when it sent its heartbeat,
+//! - **Expiry.** A response says how long the claim lasts. A runner counts that time from when it sent its heartbeat,
 //!   so it can end its processes before the claim passes on, whatever becomes of the node.
 //! - **Joining.** A sidecar names the primary's claim, and starts its process only if the response to *that* heartbeat
 //!   still admits it. The primary first stops admitting, and then waits for a response without sidecars. So one of the
@@ -20,13 +20,13 @@ use std::time::Duration;
 /// The longest delay between a response and the next heartbeat.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The state of one command, and what it asks of the node.
+/// The state of one runner, and what it asks of the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppHeartbeat {
     /// The app's name.
     pub app: String,
-    /// The claim under which the command may have processes.
+    /// The claim under which the runner may have processes.
     pub claim: Option<u64>,
     /// Set by the primary.
     pub primary: Option<PrimaryState>,
@@ -36,11 +36,11 @@ pub struct AppHeartbeat {
     pub flushes: bool,
     /// Asks a standby's primary to search for stray files, until [`PrimaryState::searches`] has reached this number.
     pub wanted_searches: u64,
-    /// With that: when the command began, in nanoseconds since 1970. Files that were last changed earlier aren't its own.
+    /// With that: when the runner began, in nanoseconds since 1970. Files that were last changed earlier aren't its own.
     pub job_began: i64,
 }
 
-/// What other commands need to know of the primary.
+/// What other runners need to know of the primary.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PrimaryState {
@@ -88,9 +88,9 @@ pub struct HeartbeatResponse {
     pub sidecars: usize,
     /// For the primary: the highest [`AppHeartbeat::wanted_searches`].
     pub wanted_searches: u64,
-    /// For the primary: the earliest [`AppHeartbeat::job_began`] of the commands that want a search.
+    /// For the primary: the earliest [`AppHeartbeat::job_began`] of the runners that want a search.
     pub job_began: i64,
-    /// For other commands: the primary's last heartbeat.
+    /// For other runners: the primary's last heartbeat.
     pub primary: Option<AppHeartbeat>,
     /// Who has the claim, if the leader was asked and has responded.
     pub holder: Option<Whereabouts>,
@@ -127,7 +127,7 @@ impl AppHeartbeat {
         self.claim_if(|phase, _| phase.serves() || phase == AppPhase::Draining)
     }
 
-    /// The claim under which the command's descendants write. Hooks run outside it.
+    /// The claim under which the runner's descendants write. Hooks run outside it.
     pub fn inherited_claim(&self) -> Option<u64> {
         match self.primary {
             Some(_) => {

@@ -1,4 +1,4 @@
-//! The decisions about apps, as sans-io state machines. A [`record`] says what should run, each command's [`RunReport`] says
+//! The decisions about apps, as sans-io state machines. A [`record`] says what should run, each runner's [`RunReport`] says
 //! what does, and [`statuses`] compares the two.
 //!
 //! | module | what it decides |

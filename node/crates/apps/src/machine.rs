@@ -15,8 +15,8 @@
 //! flushes are never cancelled. `model.rs` checks these invariants on three nodes:
 //!
 //! - One instance of the app is active, apart from those on paused machines.
-//! - A command releases its claim only after its app has ended and `--on-standby` has run.
-//! - `--on-active` and `--on-standby` alternate around each start, also if the command is killed.
+//! - A runner releases its claim only after its app has ended and `--on-standby` has run.
+//! - `--on-active` and `--on-standby` alternate around each start, also if the runner is killed.
 //! - An app ends up serving if any node can serve it. A crash loop doesn't count as serving.
 //! - A move gives no request to a start that may fail, and no request waits for ever.
 //! - An app that has served, and no longer does, is reported.
@@ -31,9 +31,9 @@
 //! start are decided. If there are sidecars, it keeps the claim and the files instead, and goes from the exit to
 //! `Restarting`, through both hooks, and to `Preparing`. Such an app must expect commits that it hasn't made in any case.
 //!
-//! **Rounds.** A command whose `--on-active` has failed, or that has given up a failed start or an app with `--health`,
-//! *defers* for one round: it requests the claim only if no other command does. If it gets the claim nevertheless, it keeps
-//! the app until a command that doesn't defer stands by.
+//! **Rounds.** A runner whose `--on-active` has failed, or that has given up a failed start or an app with `--health`,
+//! *defers* for one round: it requests the claim only if no other runner does. If it gets the claim nevertheless, it keeps
+//! the app until a runner that doesn't defer stands by.
 
 mod effect;
 mod event;
@@ -107,7 +107,7 @@ struct Process {
     is_given_up: bool,
 }
 
-/// The state of one command.
+/// The state of one runner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct AppMachine {
     policy: RestartPolicy,
@@ -134,7 +134,7 @@ pub struct AppMachine {
 }
 
 impl AppMachine {
-    /// Starts a command. `was_active` means that its predecessor has ended without `--on-standby`.
+    /// Starts a runner. `was_active` means that its predecessor has ended without `--on-standby`.
     pub fn start(policy: RestartPolicy, was_active: bool) -> (AppMachine, Vec<AppEffect>) {
         let mut machine = AppMachine {
             policy,
@@ -157,7 +157,7 @@ impl AppMachine {
         (machine, effects)
     }
 
-    /// What the command is doing.
+    /// What the runner is doing.
     pub fn phase(&self) -> AppPhase {
         self.phase
     }
@@ -225,7 +225,7 @@ impl AppMachine {
         self.has_failed_to_start
     }
 
-    /// Why the command ends, once that is decided.
+    /// Why the runner ends, once that is decided.
     pub fn ending(&self) -> Option<Ending> {
         match self.next {
             Some(Next::End(ending)) => Some(ending),
@@ -271,7 +271,7 @@ impl AppMachine {
             }
             (AppEvent::Stop(_), Stopping) if self.ending().is_some() => vec![AppEffect::Terminate],
             (AppEvent::Stop(ending), _) => {
-                // A command that fails has lost its node, and with it the claim.
+                // A runner that fails has lost its node, and with it the claim.
                 self.has_claim &= ending != Ending::Failed;
                 self.leave(Next::End(ending), ending == Ending::Stopped && self.ending().is_none())
             }
@@ -485,7 +485,7 @@ impl AppMachine {
         let has_passed = verdict == Some(ProbeVerdict::Passed);
         let failure = if has_passed { StartOutcome::Crash } else { StartOutcome::FailedStart };
         let mut effects = Vec::new();
-        // Nobody has stopped the command, so this may be a crash.
+        // Nobody has stopped the runner, so this may be a crash.
         if self.ending().is_none() && matches!(exit, AppExit::Ended { is_success: true, is_server: true, .. })
         {
             effects.push(AppEffect::MarkRequired);
@@ -536,7 +536,7 @@ impl AppMachine {
         if self.stays_put() || restarts && !is_looping {
             return Next::Restart;
         }
-        // The command keeps running, as the cluster needs its node.
+        // The runner keeps running, as the cluster needs its node.
         Next::Offer
     }
 

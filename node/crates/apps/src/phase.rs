@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What a command is doing.
+/// What a runner is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AppPhase {
@@ -32,7 +32,7 @@ pub enum AppPhase {
     HandingOver,
     /// The proxy finishes its connections.
     Closing,
-    /// The command exits.
+    /// The runner exits.
     Ended,
     /// The node catches up, and the files are taken over. Also stands for phases that this version doesn't know.
     #[serde(other)]
@@ -45,12 +45,12 @@ impl AppPhase {
         matches!(self, AppPhase::Starting | AppPhase::Healthy)
     }
 
-    /// Whether the command would take the app over.
+    /// Whether the runner would take the app over.
     pub fn stands_by(self) -> bool {
         matches!(self, AppPhase::Standby | AppPhase::Deferring | AppPhase::Backoff)
     }
 
-    /// Whether the command has no connection for the claim, and so must poll for the app's location.
+    /// Whether the runner has no connection for the claim, and so must poll for the app's location.
     pub fn observes(self) -> bool {
         matches!(self, AppPhase::Deferring | AppPhase::Backoff | AppPhase::HandingOver | AppPhase::Closing)
     }

@@ -1,7 +1,7 @@
 //! What should run: the cluster setting `app/NAME`, whose value is an [`AppRecord`] in JSON. Only the leader writes it.
 //! Version 0.3.0 stores such a setting, and warns that it doesn't know it.
 //!
-//! A record changes when a command first appears on a node, changes or retires, during a move, and when the app starts on
+//! A record changes when a runner first appears on a node, changes or retires, during a move, and when the app starts on
 //! another node, with other paths or behind another server. Other starts and failures are only in the nodes' reports.
 
 use super::data::AppData;
@@ -27,7 +27,7 @@ pub type AppRecords = BTreeMap<String, AppRecord>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppRecord {
-    /// The nodes on which a command is expected.
+    /// The nodes on which a runner is expected.
     pub nodes: BTreeMap<u64, AppDeclaration>,
     /// The unfinished revert. Version 0.4.0 ignores this key.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -56,7 +56,7 @@ pub struct OwnListeners {
     pub forwards: Vec<bool>,
 }
 
-/// The commands that one node has under an app's name. There may be several, as names derive from databases.
+/// The runners that one node has under an app's name. There may be several, as names derive from databases.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppDeclaration {
@@ -103,7 +103,7 @@ pub struct AppMove {
 pub struct MoveEnd {
     /// The node's id.
     pub node: u64,
-    /// Its command's [`RunReport::failures`] when the move began.
+    /// Its runner's [`RunReport::failures`] when the move began.
     pub failures: u64,
 }
 
@@ -153,7 +153,7 @@ impl AppRecord {
         }
     }
 
-    /// Sets or removes a node's commands, and forgets the nodes that have left the cluster.
+    /// Sets or removes a node's runners, and forgets the nodes that have left the cluster.
     pub fn declare(&mut self, node: u64, declared: Option<AppDeclaration>, is_member: impl Fn(u64) -> bool) {
         let unplaced = self.revert.map(|_| self.without_nodes().nodes);
         if let Some((former, declared)) = self.nodes.get_mut(&FORMER_NODES).zip(declared.as_ref()) {
@@ -163,7 +163,7 @@ impl AppRecord {
         self.nodes.remove(&node);
         self.nodes.extend(declared.map(|declared| (node, declared)));
         self.nodes.retain(|&id, it| is_member(id) || id == FORMER_NODES && (it.single || it.multiple));
-        // An unfinished revert outlasts the app's last command.
+        // An unfinished revert outlasts the app's last runner.
         if !self.nodes.values().any(|it| it.single) {
             self.nodes.extend(unplaced.unwrap_or_default());
         }
@@ -175,10 +175,10 @@ impl AppRecord {
         Some(self.last_move.as_ref()?.target()?.node)
     }
 
-    /// Whether a `--single` command of another name is that of this app, `name`, with changed flags. It must have the
+    /// Whether a `--single` runner of another name is that of this app, `name`, with changed flags. It must have the
     /// app's command line or one of its directories: a shared database proves nothing. Two given names are two apps.
     ///
-    /// `runs_beside` means that this app's command runs on the same node, and that one of the two has a given name: one
+    /// `runs_beside` means that this app's runner runs on the same node, and that one of the two has a given name: one
     /// program may run twice, in roles that its environment gives it.
     pub fn resembles(&self, name: &str, run: &RunReport, check: &NameCheck, runs_beside: bool) -> bool {
         self.nodes.values().filter(|it| it.single && !(it.is_named && run.is_named)).any(|declared| {
@@ -207,7 +207,7 @@ impl AppRecord {
 }
 
 impl AppDeclaration {
-    /// Adds a command.
+    /// Adds a runner.
     pub fn with(mut self, run: &RunReport) -> AppDeclaration {
         let is_first = !self.single && !self.multiple;
         self.is_optional = run.is_optional && (is_first || self.is_optional);
@@ -220,7 +220,7 @@ impl AppDeclaration {
         self
     }
 
-    /// Whether there is a command with, or without, `--single`.
+    /// Whether there is a runner with, or without, `--single`.
     pub fn has(&self, single: bool) -> bool {
         if single { self.single } else { self.multiple }
     }
@@ -246,7 +246,7 @@ impl AppMove {
         }
     }
 
-    /// The next stage, if the current one is over after this time. `run` is the target's command, or `None` if that is
+    /// The next stage, if the current one is over after this time. `run` is the target's runner, or `None` if that is
     /// gone.
     pub fn advance(&self, run: Option<&RunReport>, elapsed: Duration) -> Option<AppMove> {
         let (target, is_out) = (self.target()?, self.stage == MoveStage::Out);

@@ -4,7 +4,7 @@
 //! be why it has failed. The machine *pins* that release until another one is deployed, or until the deployed one has passed elsewhere.
 //! It also drops the pin if a start of it fails: the deployed release may have migrated the database, or replaced the code in place.
 //!
-//! If the origin's command is restarted during a move, the app returns to the deployed release.
+//! If the origin's runner is restarted during a move, the app returns to the deployed release.
 
 use crate::PassedStart;
 use serde::{Deserialize, Serialize};
@@ -93,7 +93,7 @@ pub struct ReleaseHistory<R> {
 }
 
 impl<R: Clone + PartialEq> ReleaseHistory<R> {
-    /// The history of a new command, whose predecessor may have left a pin.
+    /// The history of a new runner, whose predecessor may have left a pin.
     pub fn new(pinned: Option<PinnedRelease<R>>) -> ReleaseHistory<R> {
         ReleaseHistory { started: None, pinned }
     }

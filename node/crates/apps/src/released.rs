@@ -1,11 +1,11 @@
-//! Commands up to 0.5.0 report some facts only in the words of a message. Those words no longer change, and this is the only
-//! module that reads them. Such commands also report some hints as faults.
+//! Runners up to 0.5.0 report some facts only in the words of a message. Those words no longer change, and this is the only
+//! module that reads them. Such runners also report some hints as faults.
 
 use crate::revert::REVERT_REQUESTED;
 use crate::{AppFault, ExitCause, ExitRecord, RunReport, SPECIAL_FILE, SkippedFile};
 use quire_node_core::faults::{FaultCause, Severity};
 
-/// Whether a command of 0.3.0 can't read its app's files, as a later version has converted them.
+/// Whether a runner of 0.3.0 can't read its app's files, as a later version has converted them.
 pub(crate) fn is_too_old_for_files(run: &RunReport) -> bool {
     let problem = run.files.as_ref().and_then(|files| files.problem.as_ref());
     run.version.is_none() && problem.is_some_and(|why| why.contains("belongs to a newer Quire"))

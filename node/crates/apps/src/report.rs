@@ -1,7 +1,7 @@
 //! What `quire run` and its node report to each other.
 //!
 //! Each `quire run` owns its [`RunReport`], and sends it to its node over the gate each second. The node shares it with
-//! the other nodes, and keeps the last one of a command that has departed. No report is in the log or on the leader, so
+//! the other nodes, and keeps the last one of a runner that has departed. No report is in the log or on the leader, so
 //! a leader change loses nothing, and a restarted node has the reports again within a second.
 //!
 //! All types are JSON on the wire. Unknown keys are ignored and missing ones have defaults, so versions can differ.
@@ -42,9 +42,9 @@ pub struct RunReport {
     pub unreplicated: Unreplicated,
     /// The state of the directories of `--files`.
     pub files: Option<FilesReport>,
-    /// The command's version. Up to 0.3.0, commands send neither this nor the following keys, and nodes drop them.
+    /// The runner's version. Up to 0.3.0, runners send neither this nor the following keys, and nodes drop them.
     pub version: Option<String>,
-    /// Whether the command is meant to keep running, so that the app gets a record.
+    /// Whether the runner is meant to keep running, so that the app gets a record.
     pub is_service: bool,
     /// Whether it is a service only for its `--restart`, so that stopping it is no fault.
     pub is_optional: bool,
@@ -60,11 +60,11 @@ pub struct RunReport {
     pub data: BTreeSet<String>,
     /// The absolute paths of `--files`.
     pub directories: Vec<String>,
-    /// All paths of a `--single` command. Up to 0.4.0, commands don't send this key, and nodes drop it.
+    /// All paths of a `--single` runner. Up to 0.4.0, runners don't send this key, and nodes drop it.
     pub paths: Option<PathNames>,
-    /// What the command is doing.
+    /// What the runner is doing.
     pub phase: Option<AppPhase>,
-    /// Whether the command has `--health`.
+    /// Whether the runner has `--health`.
     pub has_health: bool,
     /// Whether the app passes that check. Its start may last some seconds longer.
     pub responds: bool,
@@ -78,9 +78,9 @@ pub struct RunReport {
     pub with: Option<String>,
     /// Why the last hook has failed, if that still matters.
     pub hook_error: Option<String>,
-    /// Whatever else the command knows to be broken. Nodes up to 0.4.0 drop this key.
+    /// Whatever else the runner knows to be broken. Nodes up to 0.4.0 drop this key.
     pub faults: Vec<AppFault>,
-    /// Whether the app's last start under this command has failed.
+    /// Whether the app's last start under this runner has failed.
     pub has_failed_to_start: bool,
     /// Whether that start has responded with errors, even if it has passed later.
     pub had_start_errors: bool,
@@ -96,34 +96,34 @@ pub struct RunReport {
     pub is_untried: bool,
     /// Once the running app has passed its start: where its own processes listen.
     pub listeners: Option<crate::record::OwnListeners>,
-    /// How many starts have failed under this command.
+    /// How many starts have failed under this runner.
     pub failures: u64,
     /// The last claim whose app has ended. A node that was restarted can release it only by this number.
     pub ended_claim: Option<u64>,
-    /// Set in the command's last report.
+    /// Set in the runner's last report.
     pub ending: Option<Ending>,
-    /// Set if this isn't a report, but asks whether a command with this name may start.
+    /// Set if this isn't a report, but asks whether a runner with this name may start.
     pub name_check: Option<NameCheck>,
-    /// Set if this isn't a report, but asks how far the node's command with this name has come.
+    /// Set if this isn't a report, but asks how far the node's runner with this name has come.
     pub asks_for_startup: bool,
     /// Set if this isn't a report, but asks what the other members are about to import of the app.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub asks_for_imports: bool,
-    /// Set by the node: the command has stopped reporting.
+    /// Set by the node: the runner has stopped reporting.
     pub is_silent: bool,
     /// Set by the node: it can't serve one of the app's databases.
     pub lacks_database: bool,
 }
 
-/// Why a command has ended.
+/// Why a runner has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Ending {
     /// The app has finished, or was interrupted: it is no longer expected on this node.
     Retired,
-    /// The command was stopped, as by a service manager, or a server has exited with 0.
+    /// The runner was stopped, as by a service manager, or a server has exited with 0.
     Stopped,
-    /// The app or the command has failed, or has vanished. Also stands for reasons that this version doesn't know.
+    /// The app or the runner has failed, or has vanished. Also stands for reasons that this version doesn't know.
     #[serde(other)]
     Failed,
 }
@@ -132,7 +132,7 @@ pub enum Ending {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NameCheck {
-    /// Whether all the command's databases are replicated already.
+    /// Whether all the runner's databases are replicated already.
     pub is_linked: bool,
     /// The names that its other paths would give the app.
     pub other_names: Vec<String>,
@@ -193,10 +193,10 @@ pub struct Placement {
     /// The process whose transaction has been open for too long, if it is on the node that asks; 0 if that is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub overdue_writer: Option<u32>,
-    /// Set by the command's own node: why that hands the app over.
+    /// Set by the runner's own node: why that hands the app over.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub evacuation: Option<ExitCause>,
-    /// Set by the command's own node, if the command has a pin or a failed start: how the app has passed on the holder.
+    /// Set by the runner's own node, if the runner has a pin or a failed start: how the app has passed on the holder.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub passed: Option<PassedStart>,
 }
@@ -211,7 +211,7 @@ pub struct PassedStart {
     pub had_errors: bool,
 }
 
-/// A `--single` command on the same node.
+/// A `--single` runner on the same node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NeighborApp {
@@ -365,11 +365,11 @@ pub struct NodeApps {
     pub runs: Vec<RunReport>,
     /// The claims that the node holds or has requested.
     pub claims: Vec<ClaimReport>,
-    /// The last reports of commands that have ended, until they are started again.
+    /// The last reports of runners that have ended, until they are started again.
     pub departed: Vec<RunReport>,
     /// The node's version; `None` up to 0.3.0.
     pub version: Option<String>,
-    /// In a response to another node: the imports that its commands have announced. Nodes up to 0.6.0 send none.
+    /// In a response to another node: the imports that its runners have announced. Nodes up to 0.6.0 send none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub imports: Vec<PendingImport>,
 }
@@ -403,16 +403,16 @@ pub struct NodeSummary {
     pub lacks_leader: bool,
     /// The members' names, by id. Nodes up to 0.5.0 send none.
     pub names: BTreeMap<u64, String>,
-    /// The node's `--single` commands.
+    /// The node's `--single` runners.
     pub neighbors: Vec<NeighborApp>,
-    /// The response to a [`NameCheck`]: why the command must not start.
+    /// The response to a [`NameCheck`]: why the runner must not start.
     pub conflict: Option<String>,
-    /// Whether the app's record has all the command's paths; `None` if it has none.
+    /// Whether the app's record has all the runner's paths; `None` if it has none.
     pub may_import: Option<bool>,
     /// The response to [`RunReport::asks_for_imports`], unless the app has a record of its paths.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub imports: Option<OtherImports>,
-    /// The response to [`RunReport::asks_for_startup`], if there is such a command.
+    /// The response to [`RunReport::asks_for_startup`], if there is such a runner.
     pub startup: Option<AppStartup>,
     /// Also in response to that: the state of the witness, which is ready only if it is so on both voters.
     pub witness: Option<WitnessStatus>,
@@ -438,7 +438,7 @@ pub fn uses_database(data: &BTreeSet<String>, database: &str) -> bool {
 }
 
 impl RunReport {
-    /// Whether the command could take its app over now, from one that has this [`RunReport::data`].
+    /// Whether the runner could take its app over now, from one that has this [`RunReport::data`].
     pub fn is_ready_standby(&self, data: &BTreeSet<String>) -> bool {
         let stands_by = self.phase.map_or(self.since.is_none(), AppPhase::stands_by);
         self.single && stands_by && !self.is_silent && self.obstacle(data).is_none()
@@ -458,23 +458,23 @@ impl RunReport {
         self.mismatch(data)
     }
 
-    /// The command's fault with this cause.
+    /// The runner's fault with this cause.
     pub fn fault(&self, cause: FaultCause) -> Option<&AppFault> {
         self.faults.iter().find(|fault| fault.cause == cause)
     }
 
-    /// Why the command's paths aren't those of its app.
+    /// Why the runner's paths aren't those of its app.
     pub(crate) fn path_fault(&self) -> Option<&AppFault> {
         self.faults.iter().find(|it| matches!(it.cause, FaultCause::PathsDiffer | FaultCause::ImportFailed))
     }
 
-    /// Why this command can't stand in for one with this [`RunReport::data`].
+    /// Why this runner can't stand in for one with this [`RunReport::data`].
     pub fn mismatch(&self, data: &BTreeSet<String>) -> Option<String> {
         let name = data.difference(&self.data).next().filter(|_| self.version.is_some())?;
         Some(format!("its command has no --db or --dir for the database {name}"))
     }
 
-    /// Appends the exits of an earlier command.
+    /// Appends the exits of an earlier runner.
     pub fn inherit(&mut self, exits: &[ExitRecord]) {
         let missing: Vec<_> = exits.iter().filter(|exit| !self.exits.contains(exit)).cloned().collect();
         self.exits.extend(missing);

@@ -78,7 +78,7 @@ impl AppRevert {
 mod tests {
     use super::*;
 
-    /// A record without nodes is deleted, and the next command would start the app on a part of the revert.
+    /// A record without nodes is deleted, and the next runner would start the app on a part of the revert.
     #[test]
     fn an_unfinished_revert_outlasts_the_last_command() {
         let text = r#"{"nodes":{"1":{"single":true,"data":["app"]}},"revert":{"id":9,"to":5,"undo":7}}"#;

@@ -1,4 +1,4 @@
-//! Whether a command that was just started works on its node. `quire service install` waits for that.
+//! Whether a runner that was just started works on its node. `quire service install` waits for that.
 
 use super::{RunReport, Whereabouts};
 use crate::AppPhase;
@@ -15,12 +15,12 @@ pub enum AppStartup {
     Standby,
     /// Neither yet, for this reason.
     Waiting(String),
-    /// The app or a hook has failed under this command, for this reason.
+    /// The app or a hook has failed under this runner, for this reason.
     Failed(String),
 }
 
 impl AppStartup {
-    /// Judges a command by its report, by who has its app's claim, and by the archive's fault.
+    /// Judges a runner by its report, by who has its app's claim, and by the archive's fault.
     pub fn of(run: &RunReport, holder: Whereabouts, archive_fault: Option<&str>) -> AppStartup {
         let exit = run.exits.iter().find(|exit| exit.failed && run.failures > 0);
         if let Some(exit) = exit {

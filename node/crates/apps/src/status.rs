@@ -2,14 +2,14 @@
 //!
 //! | module | what it derives |
 //! |---|---|
-//! | `list` | which apps there are, and where their commands are missing |
+//! | `list` | which apps there are, and where their runners are missing |
 //! | `single`, `instances` | the standbys of an app with `--single`; the rows of one without |
-//! | `summary` | one row's state, from its commands |
-//! | `command` | one command's faults, exits and files |
+//! | `summary` | one row's state, from its runners |
+//! | `runner` | one runner's faults, exits and files |
 
-mod command;
 mod instances;
 mod list;
+mod runner;
 mod single;
 mod summary;
 #[cfg(test)]
@@ -32,9 +32,9 @@ pub struct AppStatus {
     pub name: String,
     /// Whether it runs on one node at a time.
     pub single: bool,
-    /// Whether it is meant to keep running, unlike a one-off command.
+    /// Whether it is meant to keep running, unlike a one-off runner.
     pub service: bool,
-    /// Whether it may be down: it is recorded only for its `--restart`, and all its commands were stopped.
+    /// Whether it may be down: it is recorded only for its `--restart`, and all its runners were stopped.
     pub optional: bool,
     /// The app that it is a worker or a job of.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -56,13 +56,13 @@ pub struct AppStatus {
     pub failed_starts: Vec<String>,
     /// The ready ones on which no start is known to have passed.
     pub untried: Vec<String>,
-    /// The nodes on which its command is expected, but was stopped.
+    /// The nodes on which its runner is expected, but was stopped.
     pub stopped: Vec<String>,
-    /// The nodes whose version differs from that of the app's command.
+    /// The nodes whose version differs from that of the app's runner.
     pub outdated: Vec<String>,
-    /// The nodes on which its command reports no version, as that or the node is of 0.3.0 or earlier.
+    /// The nodes on which its runner reports no version, as that or the node is of 0.3.0 or earlier.
     pub unversioned: Vec<String>,
-    /// Those of them whose command can no longer read the app's files.
+    /// Those of them whose runner can no longer read the app's files.
     pub too_old: Vec<String>,
     /// The release that each node runs, or else would start, by the node's id.
     pub releases: BTreeMap<String, String>,
@@ -71,9 +71,9 @@ pub struct AppStatus {
     /// The unfinished revert that keeps it stopped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revert: Option<AppRevert>,
-    /// Failed commands, hooks and health checks, and the faults that its commands report.
+    /// Failed runners, hooks and health checks, and the faults that its runners report.
     pub faults: Vec<OnNode<AppFault>>,
-    /// How often it has failed in the last five minutes, up to five times per command.
+    /// How often it has failed in the last five minutes, up to five times per runner.
     pub recent_failures: usize,
     /// The app's recent exits, newest first.
     pub exits: Vec<OnNode<ExitRecord>>,
@@ -95,7 +95,7 @@ pub enum AppState {
     Moving,
     /// It fails its health check.
     Unhealthy,
-    /// A one-off command has failed repeatedly in the last minutes.
+    /// A one-off runner has failed repeatedly in the last minutes.
     Failing,
     /// The app has failed repeatedly in the last minutes, and hasn't recovered.
     CrashLooping,
@@ -148,8 +148,8 @@ impl Default for AppFault {
 }
 
 impl AppFault {
-    /// A fault about which the command's output says more.
-    fn of_command(cause: FaultCause, problem: &str) -> AppFault {
+    /// A fault about which the runner's output says more.
+    fn of_runner(cause: FaultCause, problem: &str) -> AppFault {
         let remedy = Some("See the output of its `quire run` there, then restart that".into());
         AppFault { cause, level: cause.severity(), problem: problem.into(), remedy }
     }

@@ -183,9 +183,9 @@ causes! {
     CommandFailed: App, Degraded;
     /// A `quire run` has stopped reporting.
     CommandSilent: App, Degraded;
-    /// A standby's command doesn't match the active one.
+    /// A standby's runner doesn't match the active one.
     CommandMismatch: App, Degraded;
-    /// A command's paths differ from its app's record. An added path is only a warning.
+    /// A runner's paths differ from its app's record. An added path is only a warning.
     PathsDiffer: App, Degraded;
     /// A standby can't link a path that was added to its app, as when its own file has other content.
     ImportFailed: App, Degraded;

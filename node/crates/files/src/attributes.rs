@@ -1,7 +1,7 @@
 //! Reads and sets a file's mode, owner, ACLs and modification time. Users and groups are matched by name, or else by
 //! number.
 //!
-//! A file of this command's user belongs to that of `quire run` on each machine. Where an owner, group or ACL can't
+//! A file of this runner's user belongs to that of `quire run` on each machine. Where an owner, group or ACL can't
 //! be restored, the mode is narrowed so that no other user gains access. Changing the file's mode or owner there
 //! replicates its present attributes, which ends the fault.
 

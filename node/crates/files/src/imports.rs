@@ -1,4 +1,4 @@
-//! What a command may import at its start. A new app's import of files belongs to a machine that has them. And a standby's
+//! What a runner may import at its start. A new app's import of files belongs to a machine that has them. And a standby's
 //! copy of a file doesn't become a database: the app may still be changing the original.
 
 use super::progress::WorkProgress;
@@ -20,7 +20,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use walkdir::{DirEntry, WalkDir};
 
-/// Decides which of this machine's data a command may import.
+/// Decides which of this machine's data a runner may import.
 pub struct ImportGuard<'a> {
     args: FilesConfig<'a>,
     app: &'a str,

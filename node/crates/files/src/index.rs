@@ -227,7 +227,7 @@ impl Index {
         Index { path, boot: boot.to_owned(), state: RefCell::new(state) }
     }
 
-    /// Reads the index again if another command has saved it.
+    /// Reads the index again if another runner has saved it.
     pub(super) fn refresh(&mut self) {
         let saved = &self.state.get_mut().file;
         if saved.as_ref().is_some_and(|(file, read)| data_version(file).is_ok_and(|now| now != *read)) {

@@ -221,7 +221,7 @@ impl Files {
     }
 
     async fn run_in_background(self: Arc<Self>) {
-        // This task is dropped when the command ends.
+        // This task is dropped when the runner ends.
         let _cancel = CancelGuard(Some(&self.progress));
         loop {
             let replica = self.replica.clone().lock_owned().await;

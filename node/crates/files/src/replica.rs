@@ -137,7 +137,7 @@ impl Replica {
         })
     }
 
-    /// Runs `work` while no other command changes the directories.
+    /// Runs `work` while no other runner changes the directories.
     fn with_locks<T>(&mut self, work: impl FnOnce(&mut Replica) -> anyhow::Result<T>) -> anyhow::Result<T> {
         let lock = |root: &mut Root| {
             root.try_lock().with_context(|| format!("another command uses {}", root.path.display()))?;
@@ -173,7 +173,7 @@ impl Replica {
         self.unlock();
     }
 
-    /// Fails if the database has a directory that this command lacks, or has only part of one.
+    /// Fails if the database has a directory that this runner lacks, or has only part of one.
     fn check_owners(&self, owners: &HashMap<String, Owner>) -> anyhow::Result<()> {
         if let Some(label) = owners.keys().find(|label| self.roots.iter().all(|root| root.label != **label)) {
             bail!(
@@ -244,7 +244,7 @@ impl Replica {
             }
             let (older, newer): (Vec<_>, Vec<_>) =
                 find_strays(root, &self.progress)?.into_iter().partition(|(_, it)| it.changed < job_began);
-            // An older file may be that of a job before this command's start, so it leaves the mark as it is.
+            // An older file may be that of a job before this runner's start, so it leaves the mark as it is.
             if job_began.is_some() && (!newer.is_empty() || older.is_empty()) {
                 root.first_sync.set_pending(!newer.is_empty());
             }

@@ -143,7 +143,7 @@ impl<'a> Restore<'a> {
     pub(super) fn all(mut self) -> anyhow::Result<Vec<PathBuf>> {
         let (root, top) = (self.root, Path::new(""));
         root.rules.excludes_lock_files.store(self.table.began_as_legacy()?, Relaxed);
-        // A killed command may have left it.
+        // A killed runner may have left it.
         remove_temporary_directory(root)?;
         let mut wanted: FileChanges = root.index.names_at(top).into_iter().map(|name| (name, None)).collect();
         wanted.extend(self.table.files(&root.label)?.into_iter().map(|(name, file)| (name, Some(file))));
@@ -378,7 +378,7 @@ impl<'a> Restore<'a> {
     /// Whether a file that was never replicated is to be stored, rather than set aside.
     fn is_newer(&self, name: &Path, local: &LocalFile, wanted: Option<&StoredFile>) -> anyhow::Result<bool> {
         Ok(self.keeps_changes
-            // Another command's `--db` may have made it.
+            // Another runner's `--db` may have made it.
             || wanted.is_none() && local.is_database_link()
             || wanted.is_none()
                 && self.table.is_legacy()?

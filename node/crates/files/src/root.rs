@@ -190,7 +190,7 @@ impl Root {
         })
     }
 
-    /// Keeps other commands from changing the files: this app's by a lock on the state, and others' by one on the directory.
+    /// Keeps other runners from changing the files: this app's by a lock on the state, and others' by one on the directory.
     pub(super) fn try_lock(&self) -> io::Result<()> {
         self.state.try_lock()?;
         lock_directory(&self.tree.directory)

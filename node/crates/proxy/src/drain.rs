@@ -1,4 +1,4 @@
-//! Lets the proxy's connections end without a failed request, when the app moves or the command stops.
+//! Lets the proxy's connections end without a failed request, when the app moves or the runner stops.
 
 use quire_node_util::lock::lock;
 use std::sync::Mutex;
@@ -13,10 +13,10 @@ pub(super) struct DrainGuards {
     pub delivered: Option<watch::Receiver<()>>,
 }
 
-/// The state that a proxy shares with its command. Each connection holds receivers, so the senders count them.
+/// The state that a proxy shares with its runner. Each connection holds receivers, so the senders count them.
 #[derive(Debug, Default)]
 pub struct ProxyDrain {
-    /// Whether the command is about to exit.
+    /// Whether the runner is about to exit.
     pub(super) is_closed: watch::Sender<bool>,
     /// Whether `quire app move` is under way.
     pub(super) is_moving: watch::Sender<bool>,
@@ -28,7 +28,7 @@ pub struct ProxyDrain {
     pub(super) held: watch::Sender<()>,
     /// Changes when a drain of the app ends.
     pub(super) ended: watch::Sender<()>,
-    /// Whether the command has stopped waiting for its connections.
+    /// Whether the runner has stopped waiting for its connections.
     pub(super) is_exiting: watch::Sender<bool>,
     pub(super) upload_progress: Mutex<Option<Instant>>,
 }

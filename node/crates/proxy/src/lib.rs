@@ -4,7 +4,7 @@
 //!
 //! While the app runs nowhere, new connections wait. None of their bytes is read until the app has been reached, so they
 //! can follow it anywhere. The proxy sees requests (`http`), and closes a connection between two of them when its app is
-//! about to stop, or this command is ([`drain`]).
+//! about to stop, or this runner is ([`drain`]).
 //!
 //! A standby learns of a move from its node. While that is down, it keeps forwarding to the app's previous machine.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
@@ -51,7 +51,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// How long to wait for a client's first bytes.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same once the command is about to exit.
+/// The same once the runner is about to exit.
 const LAST_BYTES_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the app gets to fail over or start while connections wait.
 pub const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -219,7 +219,7 @@ impl Forwarder {
         self.target.ports[0].bound
     }
 
-    /// The handle that ends connections before the app or this command stops.
+    /// The handle that ends connections before the app or this runner stops.
     pub fn drain(&self) -> Arc<ProxyDrain> {
         self.target.drain.clone()
     }
@@ -240,7 +240,7 @@ impl Forwarder {
         })
     }
 
-    /// Starts to accept and forward connections, until the command is about to exit.
+    /// Starts to accept and forward connections, until the runner is about to exit.
     pub fn start(self) {
         let Forwarder { listeners, target } = self;
         for (listener, port) in listeners.into_iter().zip(&target.ports) {

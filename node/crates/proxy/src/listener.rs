@@ -138,7 +138,7 @@ fn find_descriptor(address: SocketAddr, listeners: &[TcpSocket]) -> Result<(Path
     if !sockets::is_local(address) {
         return Err(AddressOwner::Unknown);
     }
-    // With socket activation, this command has the socket before the app.
+    // With socket activation, this runner has the socket before the app.
     let processes = procfs::with_descendants(&[std::process::id()]);
     let mut found = Err(AddressOwner::Nobody);
     for socket in listeners {

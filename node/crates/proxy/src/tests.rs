@@ -385,7 +385,7 @@ async fn a_connection_to_a_lost_machine_ends_when_the_app_moves() {
     timeout(Duration::from_secs(120), client.read_u8()).await.unwrap().unwrap_err();
 }
 
-/// Regression: such connections delayed the exit of a stopped command until `--stop-timeout`.
+/// Regression: such connections delayed the exit of a stopped runner until `--stop-timeout`.
 #[tokio::test]
 async fn a_waiting_connection_ends_when_its_standby_leaves() {
     let proxy =

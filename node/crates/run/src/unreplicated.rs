@@ -59,7 +59,7 @@ pub(crate) const CODE_DIRECTORIES: [&str; 4] = [".git", "node_modules", "__pycac
 /// Seconds and nanoseconds since 1970.
 pub(crate) type FileTime = (i64, i64);
 
-/// Scans in the background, prints newly found paths, and adds them to the command's report.
+/// Scans in the background, prints newly found paths, and adds them to the runner's report.
 pub(crate) struct FileMonitor {
     scanner: Arc<Mutex<Scanner>>,
     is_quiet: bool,

@@ -1,5 +1,5 @@
-//! An exhaustive check of [`AppData`] on three nodes. Commands stop and start in any order, with or without the flag for one
-//! path. The claim is granted to one command at a time, as `app/model.rs` checks.
+//! An exhaustive check of [`AppData`] on three nodes. Runners stop and start in any order, with or without the flag for one
+//! path. The claim is granted to one runner at a time, as `app/model.rs` checks.
 
 use super::{AppData, HOLDER_TIMEOUT, PathNames};
 use quire_node_core::faults::Severity;
@@ -11,8 +11,8 @@ const NODES: u64 = 3;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
     data: AppData,
-    /// Whether each node's command has the flag; `None` while it is stopped.
-    commands: [Option<bool>; NODES as usize],
+    /// Whether each node's runner has the flag; `None` while it is stopped.
+    runners: [Option<bool>; NODES as usize],
     is_running: bool,
     /// Where the app ran last, and whether with the flag.
     last_run: (u64, bool),
@@ -64,7 +64,7 @@ impl World {
         (self.is_running, self.last_run, self.vacancy) = (true, (node, has_flag), Duration::ZERO);
     }
 
-    fn check_command(&mut self, node: u64, has_flag: bool) {
+    fn check_runner(&mut self, node: u64, has_flag: bool) {
         let level = self.data.fault(node, &paths(has_flag), "", |_| String::new()).map(|it| it.level);
         let waits = self.data.awaited_holder(node, &paths(has_flag), self.vacancy).is_some();
         self.require(!waits || level.is_some(), "a command that waits is reported");
@@ -82,7 +82,7 @@ impl Model for Without {
     fn init_states(&self) -> Vec<World> {
         vec![World {
             data: AppData::default().after_start(0, &paths(false)),
-            commands: [Some(false); NODES as usize],
+            runners: [Some(false); NODES as usize],
             is_running: true,
             last_run: (0, false),
             is_replicated: false,
@@ -100,10 +100,10 @@ impl Model for Without {
 
     fn next_state(&self, before: &World, (node, action): Self::Action) -> Option<World> {
         let mut world = before.clone();
-        match (action, world.commands[node as usize]) {
-            (Action::Start { has_flag }, None) => world.commands[node as usize] = Some(has_flag),
+        match (action, world.runners[node as usize]) {
+            (Action::Start { has_flag }, None) => world.runners[node as usize] = Some(has_flag),
             (Action::Stop, Some(_)) => {
-                world.commands[node as usize] = None;
+                world.runners[node as usize] = None;
                 world.is_running &= world.last_run.0 != node;
             }
             (Action::ImportAsStandby, Some(true)) => {
@@ -121,8 +121,8 @@ impl Model for Without {
         if *self == Without::MissingPaths {
             world.data.missing.clear();
         }
-        for (node, command) in (0..).zip(world.commands) {
-            command.into_iter().for_each(|has_flag| world.check_command(node, has_flag));
+        for (node, runner) in (0..).zip(world.runners) {
+            runner.into_iter().for_each(|has_flag| world.check_runner(node, has_flag));
         }
         Some(world)
     }

@@ -48,7 +48,7 @@ pub enum AppEffect {
     },
     /// Report the end of this start.
     RecordExit(StartOutcome),
-    /// Report that the app is missed even if all its commands are stopped.
+    /// Report that the app is missed even if all its runners are stopped.
     MarkRequired,
     /// End the pin, if the start that has passed elsewhere [allows that](crate::release::PinnedRelease::is_ended_by).
     ReviewPin,

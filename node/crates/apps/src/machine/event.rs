@@ -37,7 +37,7 @@ pub struct SpawnedApp {
 /// An input of [`AppMachine`](super::AppMachine).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AppEvent {
-    /// The command has got the claim.
+    /// The runner has got the claim.
     Granted,
     /// The claim is lost, or is about to expire.
     ClaimLost,
@@ -61,7 +61,7 @@ pub enum AppEvent {
     DeadlinePassed,
     /// The app and its orphans have exited.
     Exited(AppExit),
-    /// The command has to end.
+    /// The runner has to end.
     Stop(Ending),
     /// The leader's view of the app.
     Observed(AppObservation),

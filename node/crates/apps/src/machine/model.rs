@@ -1,5 +1,5 @@
 //! An exhaustive check of [`AppMachine`] and [`AppMove`] on three nodes, with stateright. The probes' rules are the real
-//! ones. The leader's table, the processes and the hooks are models. A command's view of the leader can be arbitrarily old.
+//! ones. The leader's table, the processes and the hooks are models. A runner's view of the leader can be arbitrarily old.
 //!
 //! **Safety** is checked for all orders of events. A claim can expire without its holder's knowledge, as on a paused machine,
 //! whose app runs on but can't write. Any other process counts as an active instance, whatever its claim.
@@ -36,13 +36,13 @@ const LOOPING: u8 = CRASH_LOOP_FAILURES as u8 - 1;
 /// What a faulty variant omits.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Safeguard {
-    /// A restarted command heeds the marker.
+    /// A restarted runner heeds the marker.
     Marker,
     /// A round lasts longer than the other timers.
     Rounds,
     /// The leader tells of ready standbys.
     ReadyStandbys,
-    /// A command is told of its app's earlier failures, or of a ready standby.
+    /// A runner is told of its app's earlier failures, or of a ready standby.
     CrashLoopDetection,
     /// The app is killed when its claim is lost.
     Kill,
@@ -63,9 +63,9 @@ enum Claim {
     None,
     Requested,
     Held,
-    /// The leader has freed it, and the command doesn't know yet.
+    /// The leader has freed it, and the runner doesn't know yet.
     Expired,
-    /// The command knows.
+    /// The runner knows.
     Lost,
 }
 
@@ -349,7 +349,7 @@ impl Scenario {
         None
     }
 
-    /// Starts a command in place of the one that has ended.
+    /// Starts a runner in place of the one that has ended.
     fn restart(&self, world: &mut World, n: usize) {
         let Host { has_marker, has_address, warms_up, .. } = world.hosts[n];
         let (machine, effects) = AppMachine::start(self.policy, has_marker && self.has(Safeguard::Marker));

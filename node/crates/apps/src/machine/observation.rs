@@ -1,4 +1,4 @@
-//! What the leader's view of an app means for one command.
+//! What the leader's view of an app means for one runner.
 
 use crate::revert::REVERT_REQUESTED;
 use crate::{ExitCause, Placement, Whereabouts};
@@ -17,7 +17,7 @@ pub enum AppDestination {
     Back,
 }
 
-/// What a command learns at regular intervals: the leader's view of the app, and of deploys on its own machine.
+/// What a runner learns at regular intervals: the leader's view of the app, and of deploys on its own machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct AppObservation {
     /// Who has the claim.
@@ -34,7 +34,7 @@ pub struct AppObservation {
     pub has_passed_elsewhere: bool,
     /// Whether it has first responded with errors.
     pub had_errors_elsewhere: bool,
-    /// How many deploys the command has seen.
+    /// How many deploys the runner has seen.
     pub deploys: u64,
 }
 

@@ -1,6 +1,6 @@
 use super::*;
 
-/// The effects of these events on a command whose app has passed a probe.
+/// The effects of these events on a runner whose app has passed a probe.
 fn after(policy: RestartPolicy, events: &[AppEvent]) -> (AppMachine, Vec<AppEffect>) {
     let mut machine = AppMachine::start(policy, false).0;
     machine.step(AppEvent::Granted);
@@ -32,7 +32,7 @@ fn a_server_that_exits_with_0_is_missed() {
     assert_eq!(ending(true, true), None);
 }
 
-/// Regression: it was restarted beside ready standbys, or ended its command, and with it the node.
+/// Regression: it was restarted beside ready standbys, or ended its runner, and with it the node.
 #[test]
 fn an_unresponsive_app_moves_if_it_can_and_is_restarted_otherwise() {
     let is_restarted = |single, has_standby| {

@@ -1,7 +1,7 @@
-//! Lists the apps that have a record, a command or a claim, and finds the commands that are missing.
+//! Lists the apps that have a record, a runner or a claim, and finds the runners that are missing.
 
-use super::command::ReportedRun;
 use super::instances::instances;
+use super::runner::ReportedRunner;
 use super::single::single_status;
 use super::summary::status;
 use super::{AppState, AppStatus};
@@ -16,12 +16,12 @@ pub fn statuses(nodes: &BTreeMap<u64, NodeApps>, records: &AppRecords) -> Vec<Ap
     for (&id, node) in nodes {
         names.extend(node.claims.iter().map(|claim| &claim.app));
         for report in node.runs.iter().chain(&node.departed) {
-            let run = ReportedRun { id, node, report };
-            if run.is_one_off() {
-                one_offs.push(run);
+            let runner = ReportedRunner { id, node, report };
+            if runner.is_one_off() {
+                one_offs.push(runner);
             } else {
                 names.insert(&report.app);
-                services.push(run);
+                services.push(runner);
             }
         }
     }
@@ -42,7 +42,7 @@ pub fn statuses(nodes: &BTreeMap<u64, NodeApps>, records: &AppRecords) -> Vec<Ap
     all
 }
 
-/// An app that is meant to keep running. Commands with and without `--single` may share its name.
+/// An app that is meant to keep running. Runners with and without `--single` may share its name.
 struct Service<'a> {
     name: &'a str,
     record: &'a AppRecord,
@@ -50,35 +50,36 @@ struct Service<'a> {
 }
 
 impl Service<'_> {
-    fn with_single(&self, services: &[ReportedRun<'_>]) -> Option<AppStatus> {
-        let (runs, expected) = (self.runs(services, true), self.expected_nodes(true));
+    fn with_single(&self, services: &[ReportedRunner<'_>]) -> Option<AppStatus> {
+        let (runners, expected) = (self.runners(services, true), self.expected_nodes(true));
         let is_claimed = self.nodes.values().any(|node| self.is_claimed_by(node));
-        if runs.is_empty() && expected.is_empty() && !is_claimed {
+        if runners.is_empty() && expected.is_empty() && !is_claimed {
             return None;
         }
-        let mut status = single_status(self.name, &runs, self.nodes, self.record.target());
+        let mut status = single_status(self.name, &runners, self.nodes, self.record.target());
         status.revert = self.record.revert;
         for id in expected {
             // A node that doesn't respond is reported as such.
             let Some(node) = self.nodes.get(&id) else { continue };
-            if !self.is_claimed_by(node) && !is_accounted_for(id, &runs) {
+            if !self.is_claimed_by(node) && !is_accounted_for(id, &runners) {
                 status.stopped.push(id.to_string());
             }
         }
         Some(status)
     }
 
-    fn without_single(&self, services: &[ReportedRun<'_>]) -> Vec<AppStatus> {
-        let (runs, expected) = (self.runs(services, false), self.expected_nodes(false));
-        let mut rows = instances(self.name, &runs, !expected.is_empty());
+    fn without_single(&self, services: &[ReportedRunner<'_>]) -> Vec<AppStatus> {
+        let (runners, expected) = (self.runners(services, false), self.expected_nodes(false));
+        let mut rows = instances(self.name, &runners, !expected.is_empty());
         let Some(first) = rows.first_mut() else { return rows };
-        let is_stopped = |run: &ReportedRun<'_>| run.report.ending == Some(Ending::Stopped);
+        let is_stopped = |runner: &ReportedRunner<'_>| runner.report.ending == Some(Ending::Stopped);
         let is_optional = expected.iter().all(|id| self.record.nodes[id].is_optional);
-        first.optional = is_optional && runs.iter().all(is_stopped);
+        first.optional = is_optional && runners.iter().all(is_stopped);
         for id in expected {
-            let has_none = self.nodes.contains_key(&id) && !is_accounted_for(id, &runs);
-            // Commands with a default name may be different programs, such as a server and its worker.
-            let lacks_one = runs.iter().any(|run| run.id == id && !run.report.is_named && is_stopped(run));
+            let has_none = self.nodes.contains_key(&id) && !is_accounted_for(id, &runners);
+            // Runners with a default name may be different programs, such as a server and its worker.
+            let lacks_one =
+                runners.iter().any(|runner| runner.id == id && !runner.report.is_named && is_stopped(runner));
             if has_none || lacks_one {
                 first.stopped.push(id.to_string());
             }
@@ -86,20 +87,20 @@ impl Service<'_> {
         rows
     }
 
-    /// Its commands with, or without, `--single`. One that has departed counts only while its node is in the record.
-    fn runs<'r>(&self, services: &[ReportedRun<'r>], single: bool) -> Vec<ReportedRun<'r>> {
-        let mut runs = Vec::new();
-        for &run in services {
-            let is_own = run.report.app == self.name && run.report.single == single;
-            let is_forgotten = run.has_departed() && !self.record.nodes.contains_key(&run.id);
+    /// Its runners with, or without, `--single`. One that has departed counts only while its node is in the record.
+    fn runners<'r>(&self, services: &[ReportedRunner<'r>], single: bool) -> Vec<ReportedRunner<'r>> {
+        let mut runners = Vec::new();
+        for &runner in services {
+            let is_own = runner.report.app == self.name && runner.report.single == single;
+            let is_forgotten = runner.has_departed() && !self.record.nodes.contains_key(&runner.id);
             if is_own && !is_forgotten {
-                runs.push(run);
+                runners.push(runner);
             }
         }
-        runs
+        runners
     }
 
-    /// The nodes that should have a command with, or without, `--single`.
+    /// The nodes that should have a runner with, or without, `--single`.
     fn expected_nodes(&self, single: bool) -> Vec<u64> {
         self.record.nodes.iter().filter(|(_, declared)| declared.has(single)).map(|(id, _)| *id).collect()
     }
@@ -109,27 +110,30 @@ impl Service<'_> {
     }
 }
 
-/// Whether a node has a command that is connected, or whose failure is listed as a fault.
-fn is_accounted_for(id: u64, runs: &[ReportedRun<'_>]) -> bool {
-    runs.iter().any(|run| run.id == id && matches!(run.report.ending, None | Some(Ending::Failed)))
+/// Whether a node has a runner that is connected, or whose failure is listed as a fault.
+fn is_accounted_for(id: u64, runners: &[ReportedRunner<'_>]) -> bool {
+    runners
+        .iter()
+        .any(|runner| runner.id == id && matches!(runner.report.ending, None | Some(Ending::Failed)))
 }
 
 /// Whether a worker runs nowhere only because it waits for its app.
-fn is_waiting_worker(worker: &AppStatus, all: &[AppStatus], runs: &[ReportedRun<'_>]) -> bool {
+fn is_waiting_worker(worker: &AppStatus, all: &[AppStatus], runners: &[ReportedRunner<'_>]) -> bool {
     if worker.state != AppState::Down || worker.standby.is_empty() {
         return false;
     }
     let Some(name) = &worker.with else { return false };
     let Some(app) = all.iter().find(|app| app.single && app.name == *name) else { return false };
     let (AppState::Running, Some(node)) = (app.state, &app.node) else { return true };
-    // A command of 0.4.0 or earlier reports no paths, and admits no worker.
-    let admits_workers =
-        runs.iter().any(|run| run.report.app == *name && run.is_running() && run.report.paths.is_some());
+    // A runner of 0.4.0 or earlier reports no paths, and admits no worker.
+    let admits_workers = runners
+        .iter()
+        .any(|runner| runner.report.app == *name && runner.is_running() && runner.report.paths.is_some());
     admits_workers && worker.ready.contains(node)
 }
 
-fn one_off_status(run: ReportedRun<'_>) -> Option<AppStatus> {
-    let status = status(&run.report.app, &[run], None);
+fn one_off_status(runner: ReportedRunner<'_>) -> Option<AppStatus> {
+    let status = status(&runner.report.app, &[runner], None);
     match status.state {
         AppState::CrashLooping => Some(AppStatus { state: AppState::Failing, ..status }),
         // It is about to start its app, or to exit after it.

@@ -1,6 +1,6 @@
 //! The status of an app with `--single`: where it runs, and which standbys could take over.
 
-use super::command::{ReportedRun, connected};
+use super::runner::{ReportedRunner, connected};
 use super::summary::{Location, status};
 use super::{AppFault, AppState, AppStatus};
 use crate::{ClaimReport, NodeApps, RunReport, differences};
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// `target` is the node that a move takes the app to.
 pub(super) fn single_status(
     name: &str,
-    runs: &[ReportedRun<'_>],
+    runners: &[ReportedRunner<'_>],
     nodes: &BTreeMap<u64, NodeApps>,
     target: Option<u64>,
 ) -> AppStatus {
@@ -19,29 +19,30 @@ pub(super) fn single_status(
     for (&id, node) in nodes {
         claims.extend(node.claims.iter().filter(|claim| claim.app == name).map(|claim| (id, claim)));
     }
-    let connected = connected(runs);
-    let mut status = status(name, runs, locate_by_claim(&claims, &connected, nodes));
+    let connected = connected(runners);
+    let mut status = status(name, runners, locate_by_claim(&claims, &connected, nodes));
     (status.single, status.service) = (true, true);
     status.moving_to = target.map(|id| id.to_string());
     if target.is_some() && matches!(status.state, AppState::Down | AppState::Starting) {
         status.state = AppState::Moving;
     }
 
-    let active = connected.iter().find(|run| run.is_running() && status.node == Some(run.id.to_string()));
-    let active = active.map(|run| run.report);
-    for run in connected.iter().filter(|run| !run.is_running()) {
-        if let Some(problem) = mismatch(run, active, &connected) {
-            status.faults.push(run.on_node(AppFault::of_command(FaultCause::CommandMismatch, &problem)));
+    let active =
+        connected.iter().find(|runner| runner.is_running() && status.node == Some(runner.id.to_string()));
+    let active = active.map(|runner| runner.report);
+    for runner in connected.iter().filter(|runner| !runner.is_running()) {
+        if let Some(problem) = mismatch(runner, active, &connected) {
+            status.faults.push(runner.on_node(AppFault::of_runner(FaultCause::CommandMismatch, &problem)));
         }
         if let Some(active) = active {
-            let hints = differences::between(active, run.report);
-            status.faults.extend(hints.into_iter().map(|hint| run.on_node(hint)));
+            let hints = differences::between(active, runner.report);
+            status.faults.extend(hints.into_iter().map(|hint| runner.on_node(hint)));
         }
     }
     status.faults.dedup();
 
-    let data = active.map(|run| run.data.clone()).unwrap_or_default();
-    let mut ids = BTreeSet::from_iter(connected.iter().map(|run| run.id));
+    let data = active.map(|runner| runner.data.clone()).unwrap_or_default();
+    let mut ids = BTreeSet::from_iter(connected.iter().map(|runner| runner.id));
     ids.extend(claims.iter().map(|(id, _)| *id));
     for id in ids {
         if status.node != Some(id.to_string()) {
@@ -51,15 +52,15 @@ pub(super) fn single_status(
     status
 }
 
-/// Where the app runs, if its command or node sends no report. `claims` has each one with the node that knows it.
+/// Where the app runs, if its runner or node sends no report. `claims` has each one with the node that knows it.
 fn locate_by_claim(
     claims: &[(u64, &ClaimReport)],
-    connected: &[ReportedRun<'_>],
+    connected: &[ReportedRunner<'_>],
     nodes: &BTreeMap<u64, NodeApps>,
 ) -> Option<Location> {
     for &(node, claim) in claims {
         // A report says more: `quire run` also holds the claim while the app is down between restarts.
-        let has_report = connected.iter().any(|run| run.id == node);
+        let has_report = connected.iter().any(|runner| runner.id == node);
         if claim.since.is_some() && !has_report {
             return Some(Location { node, since: claim.since });
         }
@@ -74,18 +75,18 @@ fn locate_by_claim(
     None
 }
 
-/// Why a standby's command isn't that of the same app.
+/// Why a standby's runner isn't that of the same app.
 fn mismatch(
-    standby: &ReportedRun<'_>,
+    standby: &ReportedRunner<'_>,
     active: Option<&RunReport>,
-    connected: &[ReportedRun<'_>],
+    connected: &[ReportedRunner<'_>],
 ) -> Option<String> {
     if connected.iter().any(|other| are_rivals(standby, other)) {
         return Some(
             "two different commands have this name, so only one runs; name one with --single=NAME".into(),
         );
     }
-    // The command reports that itself.
+    // The runner reports that itself.
     if standby.report.path_fault().is_some() {
         return None;
     }
@@ -98,33 +99,34 @@ fn mismatch(
 }
 
 /// Whether two programs on one node have got the same name by default.
-fn are_rivals(one: &ReportedRun<'_>, other: &ReportedRun<'_>) -> bool {
-    let has_default_name = |run: &ReportedRun<'_>| run.report.version.is_some() && !run.report.is_named;
+fn are_rivals(one: &ReportedRunner<'_>, other: &ReportedRunner<'_>) -> bool {
+    let has_default_name =
+        |runner: &ReportedRunner<'_>| runner.report.version.is_some() && !runner.report.is_named;
     one.id == other.id
         && one.report.command != other.report.command
         && has_default_name(one)
         && has_default_name(other)
 }
 
-fn has_dir(run: &RunReport) -> bool {
-    run.data.iter().any(|name| name.ends_with(CATALOG_SUFFIX))
+fn has_dir(runner: &RunReport) -> bool {
+    runner.data.iter().any(|name| name.ends_with(CATALOG_SUFFIX))
 }
 
-/// Lists a node as a standby, and says whether it could take over from a command with this `data`.
-fn add_standby(status: &mut AppStatus, id: u64, connected: &[ReportedRun<'_>], data: &BTreeSet<String>) {
+/// Lists a node as a standby, and says whether it could take over from a runner with this `data`.
+fn add_standby(status: &mut AppStatus, id: u64, connected: &[ReportedRunner<'_>], data: &BTreeSet<String>) {
     status.standby.push(id.to_string());
-    let own = Vec::from_iter(connected.iter().filter(|run| run.id == id).map(|run| run.report));
-    if own.first().is_some_and(|run| run.has_failed_to_start) {
+    let own = Vec::from_iter(connected.iter().filter(|runner| runner.id == id).map(|runner| runner.report));
+    if own.first().is_some_and(|runner| runner.has_failed_to_start) {
         status.failed_starts.push(id.to_string());
         return;
     }
-    // A command that is too old to report is known only by its request for the claim.
-    let is_ready = own.is_empty() || own.iter().any(|run| run.is_ready_standby(data));
+    // A runner that is too old to report is known only by its request for the claim.
+    let is_ready = own.is_empty() || own.iter().any(|runner| runner.is_ready_standby(data));
     if !is_ready {
         return;
     }
     status.ready.push(id.to_string());
-    if own.iter().any(|run| run.is_untried) {
+    if own.iter().any(|runner| runner.is_untried) {
         status.untried.push(id.to_string());
     }
 }

@@ -1,4 +1,4 @@
-//! The connection on which the commands of a `--single` app follow its claim ([`quire_node_apps::heartbeat`]).
+//! The connection on which the runners of a `--single` app follow its claim ([`quire_node_apps::heartbeat`]).
 
 use super::flush;
 use super::session::{Session, SessionError};

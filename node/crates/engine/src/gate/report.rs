@@ -70,7 +70,7 @@ async fn respond(node: &Arc<Node>, session: SessionId, report: RunReport) -> Nod
             ..summary(node)
         };
     }
-    let has_replaced = node.apps.set_run(session, report.clone());
+    let has_replaced = node.apps.set_runner(session, report.clone());
     let has_departed = report.ending.is_some() && node.apps.depart(session);
     if has_replaced || has_departed {
         apps::store(node).await;
@@ -119,7 +119,7 @@ async fn pair_status(node: &Arc<Node>) -> Option<WitnessStatus> {
     Some(WitnessStatus::NotReady { why: truncate(&why, MAX_CAUSE_BYTES) })
 }
 
-/// Whether a `--single` command runs its app, or is about to.
+/// Whether a `--single` runner runs its app, or is about to.
 fn is_active(run: &RunReport) -> bool {
     run.phase.map_or(run.since.is_some(), |phase| !phase.stands_by() && !phase.observes())
 }

@@ -198,7 +198,7 @@ fn a_mapping_is_found_whenever_it_began() {
         pair.active[0].index.get(Path::new("d/f")).is_some_and(|it| it.fingerprint.changed.is_some())
     });
     let mut writer = Writer::open(&path, false);
-    // A new store misses the event of that open, as after a restart of the command.
+    // A new store misses the event of that open, as after a restart of the runner.
     pair.store = super::ActiveStore::new(&pair.active, pair.store.position).unwrap();
     pair.flush();
     writer.write_mapped(0, b"first");

@@ -1,6 +1,6 @@
 //! At an app's first start in a cluster, the machines that have its data go before those that have none.
 //!
-//! A command [announces](ImportAnnouncement) its databases and its files before it starts its node. Then it takes these
+//! A runner [announces](ImportAnnouncement) its databases and its files before it starts its node. Then it takes these
 //! steps, once the node has caught up:
 //!
 //! 1. Unless it has databases, it waits for those of other machines. An image may contain a few files, so the machine
@@ -8,11 +8,11 @@
 //! 2. It reserves that import if it has files, and imports its databases.
 //! 3. Unless it has got the reservation, it waits until no other machine announces anything.
 //!
-//! Databases are announced until step 2 has ended, and reserved files until they are stored. No command waits in step 1
+//! Databases are announced until step 2 has ended, and reserved files until they are stored. No runner waits in step 1
 //! while it announces databases, or in step 3 while it announces anything, so they can't wait for each other.
 //!
 //! The founders of a cluster (`--bootstrap-expect`) also wait until they have heard from each other, so no race decides
-//! between them. Any other command can't know who else is about to start, and only gives them [`HEAD_START`]. Data that
+//! between them. Any other runner can't know who else is about to start, and only gives them [`HEAD_START`]. Data that
 //! comes after the app has started is an import conflict, or is set aside.
 
 use super::node_process::{NodeProcess, WAIT_NOTICE_DELAY};
@@ -36,7 +36,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long a `--single` command without data waits for a command that is started at about the same time.
+/// How long a `--single` runner without data waits for a runner that is started at about the same time.
 const HEAD_START: Duration = Duration::from_secs(2);
 /// How long a founder waits for another one that has failed since the cluster was founded.
 const FOUNDER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,7 +50,7 @@ pub(crate) struct FirstStart {
     names: Vec<String>,
     question: RunReport,
     has_files_flag: bool,
-    /// Whether this command is the first here with one of its paths.
+    /// Whether this runner is the first here with one of its paths.
     is_new_here: bool,
     /// Whether its node is new, and has `--bootstrap-expect`.
     is_founder: bool,

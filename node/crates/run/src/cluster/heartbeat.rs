@@ -1,4 +1,4 @@
-//! Sends a command's heartbeats ([`quire_node_apps::heartbeat`]), and keeps its claim's expiry by its own clock.
+//! Sends a runner's heartbeats ([`quire_node_apps::heartbeat`]), and keeps its claim's expiry by its own clock.
 
 use quire_node_apps::claim::EXPIRY;
 use quire_node_apps::heartbeat::{AppHeartbeat, HEARTBEAT_INTERVAL, HeartbeatResponse};
@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 const KILL_MARGIN: Duration = Duration::from_millis(400);
 /// They get SIGTERM this much earlier. A node that works has given the claim up by then.
 const TERMINATE_MARGIN: Duration = Duration::from_millis(350);
-/// The node always gets this long to respond, as it may be this command that has stalled.
+/// The node always gets this long to respond, as it may be this runner that has stalled.
 const MIN_RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// What the heartbeats so far have shown.

@@ -1,9 +1,9 @@
 //! An app's name in the cluster, and the checks that it neither changes by accident nor is another app's. Without a
-//! flag, the name derives from the command line as in all earlier versions, so that old and new commands contend for the
+//! flag, the name derives from the command line as in all earlier versions, so that old and new runners contend for the
 //! same claim.
 //!
-//! A new name is refused if the command has the command line or a `--files` path of a known app; giving the name to
-//! both `--single` and `--app` overrides that. A shared database doesn't make two commands one app. So an app whose
+//! A new name is refused if the runner has the command line or a `--files` path of a known app; giving the name to
+//! both `--single` and `--app` overrides that. A shared database doesn't make two runners one app. So an app whose
 //! name, command line and directory change at once becomes a second app.
 
 use super::report;
@@ -26,7 +26,7 @@ use std::path::Path;
 /// Maximum number of databases, and of directories, in a report.
 const MAX_LISTED: usize = 16;
 
-/// The names that the command's databases can give the app. The first one counts.
+/// The names that the runner's databases can give the app. The first one counts.
 fn data_names(args: &RunConfig) -> impl Iterator<Item = Option<String>> {
     let stem = |path: &Path| path.file_stem().map(|stem| stem.to_string_lossy().into_owned());
     args.name.clone().map(Some).into_iter().chain(args.db.iter().chain(&args.dir).map(move |path| stem(path)))
@@ -61,7 +61,7 @@ fn hash<'a>(words: impl Iterator<Item = &'a OsStr>) -> String {
     hex(&hash.finish().as_ref()[..8])
 }
 
-/// The parts of the command's report that don't change.
+/// The parts of the runner's report that don't change.
 pub(crate) fn describe(args: &RunConfig) -> RunReport {
     let name = args.given_name().map(str::to_owned);
     let cwd = std::env::current_dir().unwrap_or_default();
@@ -94,8 +94,8 @@ pub(crate) fn describe(args: &RunConfig) -> RunReport {
     }
 }
 
-/// Fails if a `--single` command has a name that would run its app twice, or that another app has.
-/// Returns whether the command may import its paths before it has the claim.
+/// Fails if a `--single` runner has a name that would run its app twice, or that another app has.
+/// Returns whether the runner may import its paths before it has the claim.
 pub(crate) async fn check(args: &RunConfig, data_dir: &Path) -> anyhow::Result<bool> {
     if args.single.is_none() {
         return Ok(true);

@@ -1,4 +1,4 @@
-//! Decides when a command imports and links its databases. Most do that at their start. A `--single` command with a new path
+//! Decides when a runner imports and links its databases. Most do that at their start. A `--single` runner with a new path
 //! stands by without its links, until it has the claim or the last holder has imported that path
 //! ([`quire_node_apps::data`]).
 
@@ -150,7 +150,7 @@ impl AppLinks {
         }
     }
 
-    /// Has the status show why this command ends, until it is started again.
+    /// Has the status show why this runner ends, until it is started again.
     async fn report_failure(&self, error: &anyhow::Error) {
         let mut run = RunReport { ending: Some(Ending::Failed), ..self.run.clone() };
         run.record_exit(faults::exit_of(error));

@@ -8,7 +8,7 @@
 //! | `first_start`, `links` | which machine's data a new app gets, and when its databases are imported and linked |
 //! | `neighbors`, `strays` | the `--single` apps on the same machine, and files that are written on their standbys |
 //! | `claim`, `heartbeat` | the right to run a `--single` app, and when that ends |
-//! | `report`, `banner` | what this command and its node report to each other |
+//! | `report`, `banner` | what this runner and its node report to each other |
 
 pub(crate) mod banner;
 pub(crate) mod catch_up;

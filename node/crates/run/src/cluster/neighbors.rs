@@ -1,4 +1,4 @@
-//! A command without `--single`, such as an app's admin tool, may change the files of that app's `--files`. They are
+//! A runner without `--single`, such as an app's admin tool, may change the files of that app's `--files`. They are
 //! replicated only if the app is active on this machine.
 
 use super::report::SummaryReceiver;
@@ -13,32 +13,32 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// How often a command that keeps running has the standbys search for its files.
+/// How often a runner that keeps running has the standbys search for its files.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(15);
 
 fn current(summaries: &SummaryReceiver) -> Vec<NeighborApp> {
     summaries.borrow().as_ref().map(|summary| summary.neighbors.clone()).unwrap_or_default()
 }
 
-/// Whether another command runs this `--single` app on this node.
+/// Whether another runner runs this `--single` app on this node.
 pub(crate) fn is_active(summaries: &SummaryReceiver, app: &str) -> bool {
     current(summaries).iter().any(|neighbor| neighbor.is_active && neighbor.app == app)
 }
 
-/// The directories that other commands replicate from this machine.
+/// The directories that other runners replicate from this machine.
 pub(crate) fn replicated_directories(summaries: &SummaryReceiver) -> Vec<PathBuf> {
     let active = current(summaries).into_iter().filter(|neighbor| neighbor.is_active);
     active.flat_map(|neighbor| neighbor.directories).map(PathBuf::from).collect()
 }
 
-/// The standbys on this machine whose files a command may change: it uses their databases, or runs near their directories.
+/// The standbys on this machine whose files a runner may change: it uses their databases, or runs near their directories.
 pub(crate) struct NearbyStandbys {
     roots: Vec<PathBuf>,
     data: BTreeSet<String>,
     summaries: SummaryReceiver,
     is_quiet: bool,
     printed: BTreeSet<String>,
-    /// When the command began, by the clock of files; 0 if that is unknown.
+    /// When the runner began, by the clock of files; 0 if that is unknown.
     began: i64,
 }
 
@@ -79,7 +79,7 @@ impl NearbyStandbys {
         }
     }
 
-    /// Runs the command's app, and warns of the files that it writes on a standby.
+    /// Runs the runner's app, and warns of the files that it writes on a standby.
     pub(crate) async fn observe<T>(mut self, data_dir: &Path, run: impl Future<Output = T>) -> T {
         let mut has_warned = false;
         let periodically = async {

@@ -1,12 +1,12 @@
 //! Keeps a node running on a data directory while the app runs.
 //!
-//! If a node already runs there, it is used as it is. Otherwise this command starts one as a child process, and stops
+//! If a node already runs there, it is used as it is. Otherwise this runner starts one as a child process, and stops
 //! it gracefully after the app. Several `quire run` processes can share a node. The process that started it holds
 //! `DIR/run.lock`, and its node inherits the lock: if that process is killed, its node is never taken for a service while
 //! it stops. When both have exited, the next to get the lock starts a new node. The other apps keep running meanwhile, as
 //! in any restart.
 //!
-//! Only the directory's owner, such as a service's user, may start a node. For other users, this command waits for the
+//! Only the directory's owner, such as a service's user, may start a node. For other users, this runner waits for the
 //! owner's node.
 
 use crate::system::access::name_of;
@@ -36,11 +36,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 const RUN_LOCK: &str = "run.lock";
 /// How often a node that another process started is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How often a node that this command has started is polled until it is up.
+/// How often a node that this runner has started is polled until it is up.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long this command waits for a node that another process starts.
+/// How long this runner waits for a node that another process starts.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// The delay before the command reports what it is waiting for.
+/// The delay before the runner reports what it is waiting for.
 pub(crate) const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(3);
 /// The backoff before a node or an app is restarted. It doubles each time.
 pub(crate) const MIN_RESTART_BACKOFF: Duration = Duration::from_millis(200);
@@ -52,7 +52,7 @@ const LOG_FILTER: &str = "warn,openraft=off,quire_node::api::audit=info";
 
 /// Which process runs the node.
 enum Node {
-    /// This command runs the node as a child.
+    /// This runner runs the node as a child.
     Child(Box<Child>),
     /// The node has exited, and will be restarted at this time.
     Exited(Instant),
@@ -101,7 +101,7 @@ fn access_advice(directory: &Path) -> String {
     }
 }
 
-/// Whether another command holds `run.lock`. The test takes a shared lock, which a concurrent test doesn't notice.
+/// Whether another runner holds `run.lock`. The test takes a shared lock, which a concurrent test doesn't notice.
 fn has_starter(dir: &Path) -> anyhow::Result<bool> {
     let path = dir.join(RUN_LOCK);
     match File::open(&path) {
@@ -141,7 +141,7 @@ impl NodeProcess {
         }
     }
 
-    /// Whether a command would start a node in this directory. Fails if it may not use the node of another user there.
+    /// Whether a runner would start a node in this directory. Fails if it may not use the node of another user there.
     pub(crate) fn would_start(dir: &Path) -> anyhow::Result<bool> {
         let Err(error) = connect(dir) else { return Ok(false) };
         let is_foreign = foreign_owner(dir).is_some();
@@ -227,7 +227,7 @@ impl NodeProcess {
         matches!(directory::lock(&self.dir.join("lock")), Err(DataDirError::Locked(_)))
     }
 
-    /// Tries to take `run.lock`. Returns whether this command holds it, and so must keep a node running.
+    /// Tries to take `run.lock`. Returns whether this runner holds it, and so must keep a node running.
     fn try_lock(&mut self) -> anyhow::Result<bool> {
         if self.run_lock.is_none() {
             self.run_lock = match directory::lock(&self.dir.join(RUN_LOCK)) {
@@ -255,7 +255,7 @@ impl NodeProcess {
         Ok(())
     }
 
-    /// Waits until the node that this command has started accepts connections.
+    /// Waits until the node that this runner has started accepts connections.
     async fn wait_for_child(&mut self) -> anyhow::Result<()> {
         loop {
             // The socket may be that of a service that has got the directory first.
@@ -310,7 +310,7 @@ impl NodeProcess {
         }
     }
 
-    /// The node's process id, if this command started the node.
+    /// The node's process id, if this runner started the node.
     pub(crate) fn pid(&self) -> Option<u32> {
         match &self.node {
             Node::Child(child) => child.id(),

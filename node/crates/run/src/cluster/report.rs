@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the app's start waits for the first response. A late response still prints the banner.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the command's exit waits for the response to its last report.
+/// How long the runner's exit waits for the response to its last report.
 pub(super) const FINISH_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The node's last summary, if it has sent one.
@@ -88,7 +88,7 @@ pub(super) async fn ask(socket: &Path, report: &RunReport) -> Option<NodeSummary
     }
 }
 
-/// Asks the node of a data directory how far its command for an app has come. `None` if the node doesn't respond.
+/// Asks the node of a data directory how far its runner for an app has come. `None` if the node doesn't respond.
 pub fn app_startup(data_dir: &Path, app: &str) -> Option<NodeSummary> {
     let question = RunReport { app: app.to_owned(), asks_for_startup: true, ..RunReport::default() };
     let socket = data_dir.join("db").join(SOCKET);

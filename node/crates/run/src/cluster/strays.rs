@@ -1,4 +1,4 @@
-//! Files that a command without `--with` writes on a standby never reach the app. Only the standby's own command can tell
+//! Files that a runner without `--with` writes on a standby never reach the app. Only the standby's own runner can tell
 //! them from the files that it receives, so the writer asks it to search, through their heartbeats. A periodic search finds
 //! the files of programs that don't run under `quire run`.
 
@@ -23,7 +23,7 @@ const PERIODIC_INTERVAL: Duration = Duration::from_secs(60);
 const PERIODIC_PAUSE_FACTOR: u32 = 100;
 /// A search may have been slow only because the disk had stalled.
 const MAX_PERIODIC_PAUSE: Duration = Duration::from_secs(600);
-/// How long a command waits for the result. The status shows a later one.
+/// How long a runner waits for the result. The status shows a later one.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn describe(app: &str, files: &[String]) -> Option<Remediable> {
@@ -50,7 +50,7 @@ async fn search(files: &Files, job_began: Option<i64>) -> SearchResult {
     (files.check_strays(job_began).await, began.elapsed())
 }
 
-/// As the app's command: lists a fault for as long as such files exist.
+/// As the app's runner: lists a fault for as long as such files exist.
 pub(crate) async fn serve(app: &str, files: &Files, heartbeats: &Heartbeats) -> Infallible {
     tokio::select! {
         never = search_on_request(app, files, heartbeats) => never,
@@ -101,7 +101,7 @@ async fn search_on_request(app: &str, files: &Files, heartbeats: &Heartbeats) ->
             Err(_) => {}
         }
         pause.await;
-        // A command that still sees the even number has made its changes before this search.
+        // A runner that still sees the even number has made its changes before this search.
         publish(searches + 1, &found);
         heartbeats.wait_for(|state| (state.sent.primary.as_ref()?.searches > searches).then_some(())).await;
         if let Some(response) = heartbeats.state().response
@@ -122,7 +122,7 @@ async fn search_on_request(app: &str, files: &Files, heartbeats: &Heartbeats) ->
     }
 }
 
-/// As another command: has an app's standby search, and describes what that finds.
+/// As another runner: has an app's standby search, and describes what that finds.
 pub(super) async fn request(data_dir: &Path, app: &str, job_began: i64) -> Option<String> {
     // The first heartbeat asks already, so that the next search to begin knows of this job.
     let heartbeats = Heartbeats::start(

@@ -17,7 +17,7 @@ pub(super) fn shell_word(path: &Path) -> String {
 
 /// The error for a file that can't be imported, as its database has other content. The import has merged its WAL.
 ///
-/// Both choices begin by moving the file, as a command that waits for the choice keeps locking it.
+/// Both choices begin by moving the file, as a runner that waits for the choice keeps locking it.
 pub(super) fn conflict(file: &Path, database: &Path) -> ImportConflict {
     let (name, kept) = (database.file_stem().unwrap_or_default().display(), unused_directory(file));
     let moved = kept.join(file.file_name().unwrap_or_default());

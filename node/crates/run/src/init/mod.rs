@@ -37,7 +37,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the app may take to stop; the default of `--stop-timeout`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs the app until it exits or this command is interrupted.
+/// Runs the app until it exits or this runner is interrupted.
 pub fn observe(command: &[String]) -> anyhow::Result<AppProposal> {
     let program = hooks::find(OsStr::new(command.first().context("no command to run was given")?))?;
     let directory = working_directory().context("the working directory is gone")?;

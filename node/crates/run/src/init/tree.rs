@@ -77,7 +77,7 @@ impl TreeWatch {
         let inodes = BTreeSet::from_iter(
             opened.iter().flat_map(|path| path.metadata()).map(|it| (it.dev(), it.ino())),
         );
-        // The app inherits this command's output, which is no data.
+        // The app inherits this runner's output, which is no data.
         let mut known =
             BTreeSet::from_iter(procfs::descriptors(std::process::id()).flat_map(std::fs::read_link));
         let (below, is_truncated) = files(WalkDir::new(&self.top).follow_links(true));

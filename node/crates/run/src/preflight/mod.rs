@@ -23,7 +23,7 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::path::Path;
 
-/// The failed checks of a command, each with its fix.
+/// The failed checks of a runner, each with its fix.
 #[derive(Debug, Default)]
 pub struct Mistakes(pub Vec<String>);
 
@@ -71,7 +71,7 @@ pub(crate) fn check(args: &RunConfig, workers: &[WorkerCommand], config: &Config
     }
     data_dir::check_group(config, is_member, &mut mistakes);
     ports::check_distinct(args, config, &mut mistakes);
-    // The node binds its ports before it joins, and a trial could take them from another command's node.
+    // The node binds its ports before it joins, and a trial could take them from another runner's node.
     if !mistakes.0.is_empty() {
         let mut ports = PortCheck::new(&[]);
         mistakes.check(ports.tcp("--http-addr", config.http_addr));
@@ -95,7 +95,7 @@ pub fn check_access(args: &RunConfig, data_dir: &Path, mistakes: &mut Mistakes) 
     paths::check(args, data_dir, mistakes);
 }
 
-/// Checks that no process has the command's ports or databases, other than those in `replaced` and their descendants.
+/// Checks that no process has the runner's ports or databases, other than those in `replaced` and their descendants.
 pub fn check_unused(args: &RunConfig, replaced: &[u32], mistakes: &mut Mistakes) {
     paths::check_unused(args, &procfs::with_descendants(replaced), mistakes);
     PortCheck::new(replaced).check_proxy(args, mistakes);

@@ -10,10 +10,10 @@ use socket2::{Domain, Socket, Type};
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};
 
-/// Tries the addresses of one command.
+/// Tries the addresses of one runner.
 #[derive(Debug)]
 pub struct PortCheck {
-    /// The TCP listeners of the processes that the command replaces; `None` if it replaces none.
+    /// The TCP listeners of the processes that the runner replaces; `None` if it replaces none.
     released: Option<Vec<SocketAddr>>,
     /// The TCP addresses that were tried, with their flags.
     tried: Vec<(&'static str, SocketAddr)>,
@@ -76,7 +76,7 @@ impl PortCheck {
     }
 }
 
-/// Checks that the node which a command starts leaves the proxy its ports.
+/// Checks that the node which a runner starts leaves the proxy its ports.
 pub(super) fn check_distinct(args: &RunConfig, node: &Config, mistakes: &mut Mistakes) {
     for (flag, address) in proxy_addresses(args) {
         if node.monitor_addr.into_iter().chain([node.http_addr]).any(|own| overlap(own, address)) {

@@ -45,7 +45,7 @@ pub(crate) async fn find_rival(
 ) -> Option<String> {
     for address in addresses {
         for socket in listeners(address).await {
-            // Several commands of one app may share a machine, also from different containers.
+            // Several runners of one app may share a machine, also from different containers.
             let processes = socket.processes();
             let is_managed = match processes.is_empty() {
                 true => socket.uid == geteuid().as_raw(),

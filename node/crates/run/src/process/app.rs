@@ -1,4 +1,4 @@
-//! The parts of a command that last across the starts of its app, and the tasks that [`super::driver`] runs on them.
+//! The parts of a runner that last across the starts of its app, and the tasks that [`super::driver`] runs on them.
 
 use super::address::{self, IdleResponse};
 use super::child::if_some;
@@ -46,7 +46,7 @@ use tokio::time::{sleep, timeout};
 
 /// How long a node may take to catch up while it has the claim. After that, a standby gets its chance.
 const CLAIMED_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the proxy gets to refuse the connections that still wait when the command exits.
+/// How long the proxy gets to refuse the connections that still wait when the runner exits.
 const REFUSE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Requests wait at least this long for the app, which covers a failed start and a sound one.
 const MIN_HOLD_TIME: Duration = Duration::from_secs(30);
@@ -76,7 +76,7 @@ pub(super) struct App<'a> {
     has_passed: Cell<bool>,
 }
 
-/// Runs the app until the command has to end, and reports to the node meanwhile. Returns the exit status.
+/// Runs the app until the runner has to end, and reports to the node meanwhile. Returns the exit status.
 pub(crate) async fn run(
     args: &RunConfig,
     data_dir: &Path,
@@ -153,7 +153,7 @@ impl App<'_> {
             let listeners = self.own_listeners();
             self.report.send_modify(|report| report.listeners = Some(listeners));
         }
-        // For any other command, the marker would decide nothing.
+        // For any other runner, the marker would decide nothing.
         let needs_marker = self.args.single.is_some() || !self.guards.is_empty();
         if self.has_passed.replace(true) || !needs_marker {
             return;
@@ -348,7 +348,7 @@ impl App<'_> {
         self.proxy.drain_app(self.drain_timeout()).await;
     }
 
-    /// A container's runtime kills the command after the same 10 s as the default of `--stop-timeout`, and the app needs
+    /// A container's runtime kills the runner after the same 10 s as the default of `--stop-timeout`, and the app needs
     /// some of them.
     fn drain_timeout(&self) -> Duration {
         Duration::from_secs(self.args.stop_timeout) / 2

@@ -182,7 +182,7 @@ impl RunningApp {
         Ok(())
     }
 
-    /// Reaps and signals the orphans. Returns the app's status once all have exited. `node` is this command's other child.
+    /// Reaps and signals the orphans. Returns the app's status once all have exited. `node` is this runner's other child.
     pub(super) fn poll_exit(&mut self, node: Option<u32>) -> Option<ExitStatus> {
         self.orphans.update(&[self.child.id(), node]);
         if let Some(status) = self.state.status.filter(|_| self.orphans.is_empty()) {

@@ -1,4 +1,4 @@
-//! Gives each start of the app the working directory and the environment that a new command would have.
+//! Gives each start of the app the working directory and the environment that a new runner would have.
 //!
 //! The directory's path may lead elsewhere by then: a deploy switches a link, or a volume is mounted. This whole process
 //! then changes to it, provided that the app finds the same data there. Otherwise it stays, and raises a fault. A move to
@@ -6,7 +6,7 @@
 //! use the [pinned release](quire_node_apps::release) instead.
 //!
 //! The path is polled, so a move within a second of the switch may not be refused in time; the app then stops and
-//! returns. The hooks `--on-active` and `--on-standby` keep the environment with which this command began.
+//! returns. The hooks `--on-active` and `--on-standby` keep the environment with which this runner began.
 
 use super::pin::PinFile;
 use super::program;
@@ -47,13 +47,13 @@ pub fn working_directory() -> Option<PathBuf> {
     paths.find(|path| path.is_absolute() && is_current(path))
 }
 
-/// Records what this command was started with. It must not have waited for anything yet.
+/// Records what this runner was started with. It must not have waited for anything yet.
 pub(crate) fn record_initial() {
     LazyLock::force(&PATH);
     LazyLock::force(&ENV_FILES);
 }
 
-/// Changes to the app's pinned release, if it has one, as the deployed one may not even pass a command's first checks.
+/// Changes to the app's pinned release, if it has one, as the deployed one may not even pass a runner's first checks.
 pub(crate) fn enter_pinned(args: &RunConfig, data_dir: &Path) {
     let (Some(named), Some(deployed)) = (PATH.as_ref(), read_stamp().target) else { return };
     let app = match &args.with {
@@ -114,7 +114,7 @@ fn linked(file: &Path) -> anyhow::Result<Option<(PathBuf, PathBuf)>> {
     }
 }
 
-/// Keeps the command out of old releases, which get deleted, and has it report a fault before the next start. A running
+/// Keeps the runner out of old releases, which get deleted, and has it report a fault before the next start. A running
 /// app may enter a new release by itself, as Apache does, so that release gets its links at once.
 pub(super) async fn follow_releases(deployment: Weak<Mutex<Deployment>>) {
     loop {
@@ -142,7 +142,7 @@ pub(super) struct DeploymentState {
     pub is_pinned: bool,
     /// See [`quire_node_apps::RunReport::variables`].
     pub variables: Option<BTreeSet<String>>,
-    /// How many deploys this command has seen.
+    /// How many deploys this runner has seen.
     pub deploys: u64,
 }
 
@@ -173,7 +173,7 @@ pub(super) struct Deployment {
     /// For a worker or a job: the pin of its app.
     app_pin: Option<PinnedRelease<AppRelease>>,
     pub state: watch::Sender<DeploymentState>,
-    /// The releases that this command has left since the app's start, and the fault that a deleted one is in use.
+    /// The releases that this runner has left since the app's start, and the fault that a deleted one is in use.
     former: Vec<PathBuf>,
     pruned: Option<RaisedFault>,
     /// The working directory's path, which the kernel doesn't tell once that is deleted.
@@ -190,7 +190,7 @@ impl Deployment {
         let pin_file = args.single.as_ref().map(|_| PinFile::new(&identity::describe(args).app, data_dir));
         let (stamp, pinned) = (read_stamp(), pin_file.as_ref().and_then(PinFile::load));
         let app_pin = args.with.as_ref().and_then(|app| PinFile::new(app, data_dir).load());
-        // The link may have been switched since this command began.
+        // The link may have been switched since this runner began.
         let target = stamp.target.clone().filter(|_| PATH.as_deref().is_some_and(is_current));
         let mut deployment = Deployment {
             command: args.app.clone(),
@@ -485,7 +485,7 @@ pub(super) fn link_releases(paths: &AppPaths) -> anyhow::Result<Vec<PathBuf>> {
             Err(why) if cwd.starts_with(top) => {
                 return Err(why.context(format!("{} lacks the app's data", top.display())));
             }
-            // The app's command reports that.
+            // The app's runner reports that.
             Err(_) => {}
             Ok(()) => tops.push(top),
         }

@@ -86,7 +86,7 @@ pub(super) struct Driver<'a> {
     /// The length of the last round, and its end.
     round: Option<(Duration, Instant)>,
     is_in_round: bool,
-    /// When a node last had the claim, as far as this command knows.
+    /// When a node last had the claim, as far as this runner knows.
     held_at: Instant,
     /// The holder that the user was told of.
     reported_holder: Option<u64>,
@@ -103,7 +103,7 @@ pub(super) fn ending_of(signal: Signal) -> Ending {
 }
 
 impl<'a> Driver<'a> {
-    /// Runs the app until the command has to end. Returns why, and the exit status.
+    /// Runs the app until the runner has to end. Returns why, and the exit status.
     pub(super) async fn run(
         app: &'a App<'a>,
         node: &mut NodeProcess,
@@ -203,7 +203,7 @@ impl<'a> Driver<'a> {
         printable(&self.start.reason.clone().or_else(status).unwrap_or_default())
     }
 
-    /// Ends the command with an error.
+    /// Ends the runner with an error.
     fn fail(&mut self, error: anyhow::Error) {
         self.error.get_or_insert(error);
         self.step(AppEvent::Stop(Ending::Failed));

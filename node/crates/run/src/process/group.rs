@@ -1,10 +1,10 @@
 //! The process group of an app that runs under a claim.
 //!
-//! Apache and many start scripts signal their whole group when they stop, which must not reach this command. And if this
-//! command is killed, the app's workers must not run on beside the next instance. The kernel sees to that: when one end
+//! Apache and many start scripts signal their whole group when they stop, which must not reach this runner. And if this
+//! runner is killed, the app's workers must not run on beside the next instance. The kernel sees to that: when one end
 //! of a pipe is closed, it signals the owner of the other end (`F_SETOWN` and `F_SETSIG` in fcntl(2)).
 //!
-//! At a terminal, the app stays in the shell's job instead. So stopping Apache there ends this command too.
+//! At a terminal, the app stays in the shell's job instead. So stopping Apache there ends this runner too.
 
 use nix::errno::Errno;
 use nix::libc;
@@ -24,7 +24,7 @@ const F_SETSIG: libc::c_int = 10;
 pub(super) struct GroupGuard(Vec<(PipeReader, PipeWriter)>);
 
 impl GroupGuard {
-    /// Passes the id of a new group to `spawn`, unless the app needs this command's group to use a terminal.
+    /// Passes the id of a new group to `spawn`, unless the app needs this runner's group to use a terminal.
     pub(super) fn spawn(
         spawn: impl FnOnce(Option<i32>) -> anyhow::Result<Child>,
     ) -> anyhow::Result<(Child, GroupGuard)> {

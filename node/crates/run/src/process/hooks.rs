@@ -159,7 +159,7 @@ pub(crate) enum WriteMode {
     Extension(String),
 }
 
-/// Chooses a program's write mode by the command's flags.
+/// Chooses a program's write mode by the runner's flags.
 pub(crate) fn choose_write_mode(args: &RunConfig, program: &Path) -> anyhow::Result<WriteMode> {
     let has_claim = args.single.is_some() || args.with.is_some();
     match (&args.dir, args.supervise) {

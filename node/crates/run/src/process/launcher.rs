@@ -155,7 +155,7 @@ impl<'a> Launcher<'a> {
     }
 
     /// Waits until the links of `--dir` match the catalog: another machine may have changed it just before the app moved
-    /// here. An error doesn't end this command, as its node would end with it.
+    /// here. An error doesn't end this runner, as its node would end with it.
     pub(crate) async fn refresh_links(&self) {
         let mut is_reported = false;
         while let Some(directory) = self.directory.clone() {

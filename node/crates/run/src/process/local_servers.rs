@@ -16,7 +16,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(60);
 const REMEDY: &str = "If that is data, such as a queue, run the server in the app's command, with its files below --files \
                       (docs/guides/django.md#keep-a-queue-in-redis)";
 
-/// Runs until the command ends.
+/// Runs until the runner ends.
 pub(crate) async fn watch(data_dir: PathBuf, is_quiet: bool) {
     let mut interval = MIN_INTERVAL;
     let servers = loop {
@@ -47,7 +47,7 @@ fn find(data_dir: &Path) -> Vec<SocketAddr> {
         return Vec::new();
     }
     let table = SocketTable::read();
-    // Read again, as the app may have opened a listener meanwhile. This command has those of the proxy.
+    // Read again, as the app may have opened a listener meanwhile. This runner has those of the proxy.
     let own = table.listeners(&sockets::inodes(&procfs::with_descendants(&[std::process::id()])));
     let own_ports = Vec::from_iter(own.iter().map(SocketAddr::port).chain(node_port(data_dir)));
     table.local_servers(&inodes).into_iter().filter(|server| !own_ports.contains(&server.port())).collect()

@@ -1,5 +1,5 @@
 //! The app's orphans: a daemon that `pm2 start` has put into the background, or the children of a script that
-//! didn't forward a signal. As a subreaper, this command adopts and reaps them in place of process 1.
+//! didn't forward a signal. As a subreaper, this runner adopts and reaps them in place of process 1.
 
 use nix::sys::prctl::set_child_subreaper;
 use nix::sys::signal::{Signal, kill};
@@ -50,7 +50,7 @@ impl Orphans {
         self.sigchld.recv().await;
     }
 
-    /// Reaps orphans, and updates the list. `own` lists the children that this command started itself; those are reaped
+    /// Reaps orphans, and updates the list. `own` lists the children that this runner started itself; those are reaped
     /// elsewhere.
     pub(crate) fn update(&mut self, own: &[Option<u32>]) {
         let children = children(std::process::id()).into_iter();

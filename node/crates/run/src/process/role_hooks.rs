@@ -1,5 +1,5 @@
 //! `--on-active` and `--on-standby`. The link `DIR/db/.APP.active` exists from before the first until the second has
-//! succeeded. So a command that was killed in between runs `--on-standby` at its next start, once. The link's target is the
+//! succeeded. So a runner that was killed in between runs `--on-standby` at its next start, once. The link's target is the
 //! boot's id: after a reboot there is usually nothing to undo, so a failure is only printed.
 
 use super::marker;

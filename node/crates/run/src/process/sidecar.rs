@@ -197,7 +197,7 @@ impl Sidecar<'_> {
         });
     }
 
-    /// Waits until the primary admits this command. Returns its instance and its paths; `None` if a job is skipped.
+    /// Waits until the primary admits this runner. Returns its instance and its paths; `None` if a job is skipped.
     async fn join(&self) -> anyhow::Result<Option<(PrimaryInstance, AppPaths)>> {
         let (heartbeats, is_worker) = (&self.heartbeats, self.args.restart);
         let admitted = async {

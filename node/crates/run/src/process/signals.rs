@@ -1,8 +1,8 @@
 //! Signals that a service manager, a terminal or another process sends to `quire run`.
 //!
-//! While no app runs, as on a standby, a signal to stop ends this command. A service of systemd 248 or later
+//! While no app runs, as on a standby, a signal to stop ends this runner. A service of systemd 248 or later
 //! ignores SIGHUP then, so that a reload doesn't end a standby. Signals of job control are forwarded unless this
-//! command is a job of an interactive shell.
+//! runner is a job of an interactive shell.
 
 use crate::system::signal_queue::{self, SignalQueue};
 use crate::system::systemd;
@@ -15,7 +15,7 @@ use std::fs::File;
 const STOP: [Signal; 4] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT];
 /// Signals whose meaning only the app knows, as with the real-time signals.
 const APP_DEFINED: [Signal; 4] = [Signal::SIGUSR1, Signal::SIGUSR2, Signal::SIGALRM, Signal::SIGPWR];
-/// Signals that a terminal sends to a whole job, and that must suspend this command with its app. Elsewhere they are
+/// Signals that a terminal sends to a whole job, and that must suspend this runner with its app. Elsewhere they are
 /// forwarded: Apache stops on SIGWINCH, and Gunicorn scales on SIGTTIN and SIGTTOU.
 const JOB_CONTROL: [Signal; 5] =
     [Signal::SIGWINCH, Signal::SIGTSTP, Signal::SIGTTIN, Signal::SIGTTOU, Signal::SIGCONT];

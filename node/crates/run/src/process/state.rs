@@ -27,7 +27,7 @@ struct StopRequest {
 pub(crate) struct InstanceState {
     /// The app's exit status, once it has ended.
     pub status: Option<ExitStatus>,
-    /// Whether this command has sent SIGTERM.
+    /// Whether this runner has sent SIGTERM.
     is_terminated: bool,
     /// When the remaining processes are killed.
     pub deadline: Option<Instant>,
@@ -47,7 +47,7 @@ impl InstanceState {
         is_stop
     }
 
-    /// Records that this command has sent SIGTERM. An app that has survived SIGHUP or SIGQUIT until then wasn't asked to
+    /// Records that this runner has sent SIGTERM. An app that has survived SIGHUP or SIGQUIT until then wasn't asked to
     /// stop: it has reloaded, or printed its threads.
     pub(crate) fn record_termination(&mut self) {
         self.is_terminated = true;
@@ -115,7 +115,7 @@ mod tests {
         assert_eq!(stopped.orphan_signal(STOP_TIMEOUT, true), Some(Signal::SIGINT));
     }
 
-    /// Regression: after a reload, a move ended the command, and with it the node.
+    /// Regression: after a reload, a move ended the runner, and with it the node.
     #[test]
     fn a_signal_that_the_app_survives_until_sigterm_is_not_a_stop_request() {
         for (signal, is_request) in

@@ -1,7 +1,7 @@
 //! The workers of `quire run --file`. Each is a `quire run --with`, as under systemd.
 //!
-//! All descendants of this command count as the app's, and end with each of its instances. So the workers belong to a
-//! manager process that is detached by a double fork. The two share a socket pair: when this command's end closes, even
+//! All descendants of this runner count as the app's, and end with each of its instances. So the workers belong to a
+//! manager process that is detached by a double fork. The two share a socket pair: when this runner's end closes, even
 //! by SIGKILL, the manager stops the workers, and its own end closes once they have exited.
 
 use super::signals::forward;
@@ -22,7 +22,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio, exit};
 use std::time::Duration;
 
-/// How often the manager looks for a command that has exited. Each restarts its own worker.
+/// How often the manager looks for a runner that has exited. Each restarts its own worker.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The `quire run` of a worker.
@@ -34,7 +34,7 @@ pub struct WorkerCommand {
     pub config: RunConfig,
 }
 
-/// This command's end of the socket pair.
+/// This runner's end of the socket pair.
 pub(crate) struct WorkerManager(UnixStream);
 
 impl WorkerManager {

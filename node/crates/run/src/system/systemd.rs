@@ -3,11 +3,11 @@
 //! | variable | what it is for | what the app gets |
 //! |---|---|---|
 //! | `LISTEN_PID`, `WATCHDOG_PID` | the process that the sockets, or the watchdog, are for | its own process id (`sd_listen_fds(3)`) |
-//! | `NOTIFY_SOCKET` | where a service reports that it is ready | a socket of this command, which relays the notifications |
+//! | `NOTIFY_SOCKET` | where a service reports that it is ready | a socket of this runner, which relays the notifications |
 //!
-//! By default, a service manager accepts notifications only from a service's main process, which is this command. So
-//! this command relays the app's notifications as its own, with their file descriptors. `MAINPID` is removed: this
-//! command must remain the process that is signalled, so that it can stop the node gracefully.
+//! By default, a service manager accepts notifications only from a service's main process, which is this runner. So
+//! this runner relays the app's notifications as its own, with their file descriptors. `MAINPID` is removed: this
+//! runner must remain the process that is signalled, so that it can stop the node gracefully.
 
 use crate::system::parent::PARENT_PID_VARIABLE;
 use anyhow::Context as _;
@@ -46,7 +46,7 @@ const MAX_FILES: usize = 253;
 
 static IS_APP_READY: AtomicBool = AtomicBool::new(false);
 
-/// Whether a service manager waits for this command. A job that another command's app starts has that one's relay.
+/// Whether a service manager waits for this runner. A job that another runner's app starts has that one's relay.
 pub(crate) fn is_service() -> bool {
     let relay = format!("@{RELAY_PREFIX}");
     std::env::var_os(NOTIFY_SOCKET).is_some_and(|to| !to.as_bytes().starts_with(relay.as_bytes()))

@@ -22,7 +22,7 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
     });
     let restart = match members.iter().any(|member| member.leader) {
         true => format!("Start its `quire run`, or, if that is gone for good, run `quire app remove {name}`"),
-        // A command can't report before its node has a leader.
+        // A runner can't report before its node has a leader.
         false => "Its `quire run` may only be waiting for a leader".into(),
     };
     findings.extend(app.revert.map(|revert| {

@@ -10,7 +10,7 @@ use super::json::Json;
 use super::nesting::{Nesting, has_transaction_control};
 use super::request::{Request, Statement};
 use super::results::{LocalResults, RequestFailure};
-use super::run::{self, BoundedSink, FOREIGN_KEY_ERROR, Failure, Runner, write_error};
+use super::run::{self, BoundedSink, FOREIGN_KEY_ERROR, Failure, StatementRunner, write_error};
 use super::writer::{Job, WriteError, Writer, WriterSettings};
 use super::{MAX_RESULT_BYTES, ffi};
 use quire_node_engine::db::database::Database;
@@ -639,8 +639,8 @@ impl WriteConnection {
         let _ = self.gate_log.roll_back(|| self.execute_internal("ROLLBACK"));
     }
 
-    fn runner<'a>(&'a self, request: &Request) -> Runner<'a> {
-        Runner {
+    fn runner<'a>(&'a self, request: &Request) -> StatementRunner<'a> {
+        StatementRunner {
             connection: &self.connection,
             guard: &self.guard,
             nesting: &self.nesting,

@@ -16,7 +16,7 @@ use super::json::Json;
 use super::nesting::Nesting;
 use super::reader_pool::ReaderPool;
 use super::request::{Kind, Request};
-use super::run::{self, BoundedSink, Runner, Sink, SinkError};
+use super::run::{self, BoundedSink, Sink, SinkError, StatementRunner};
 use super::slow_client::{CLIENT_STALL_TIMEOUT, wait_for_client};
 use bytes::Bytes;
 use quire_node_archive::history::view::HistoricalView;
@@ -345,7 +345,7 @@ impl Readers {
         // An inline read must not wait for a writer.
         pooled.connection.busy_timeout(Duration::ZERO).ok()?;
         let mut json = run::begin(&request.output);
-        let runner = Runner::of(&pooled, request);
+        let runner = StatementRunner::of(&pooled, request);
         let succeeded = request.statements.iter().all(|statement| {
             pooled.guard.enter(SqlOrigin::Shared, Some(deadline.min(began + INLINE_TIMEOUT)));
             let ran = runner.run_statement(statement, &mut json, &mut BoundedSink(CHUNK_BYTES));
@@ -435,11 +435,11 @@ impl Readers {
     }
 }
 
-impl<'a> Runner<'a> {
-    fn of(pooled: &'a PooledConnection, request: &Request) -> Runner<'a> {
+impl<'a> StatementRunner<'a> {
+    fn of(pooled: &'a PooledConnection, request: &Request) -> StatementRunner<'a> {
         let PooledConnection { connection, guard, nesting, .. } = pooled;
         nesting.take();
-        Runner { connection, guard, nesting, kind: request.kind, output: request.output }
+        StatementRunner { connection, guard, nesting, kind: request.kind, output: request.output }
     }
 }
 
@@ -473,7 +473,7 @@ fn is_write(pooled: &PooledConnection, request: &Request, source: &Source, deadl
 fn serve(pooled: &PooledConnection, request: &Request, stream: &mut Stream, deadline: Instant) -> Json {
     let began = Instant::now();
     let limit = request.db_timeout.map_or(deadline, |timeout| deadline.min(began + timeout));
-    let runner = Runner::of(pooled, request);
+    let runner = StatementRunner::of(pooled, request);
     let mut json = run::begin(&request.output);
     let mut error = None;
     pooled.guard.leave();

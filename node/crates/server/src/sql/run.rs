@@ -82,7 +82,7 @@ pub(crate) struct Failure {
 
 /// Runs the statements of one request.
 #[derive(Debug)]
-pub(crate) struct Runner<'a> {
+pub(crate) struct StatementRunner<'a> {
     pub connection: &'a Connection,
     pub guard: &'a Guard,
     /// The transactions and savepoints that the client's SQL has opened.
@@ -151,7 +151,7 @@ struct Column {
     hidden: bool,
 }
 
-impl Runner<'_> {
+impl StatementRunner<'_> {
     /// Runs a statement and writes its result. A returned error has already been written to `json`.
     pub(crate) fn run_statement(
         &self,

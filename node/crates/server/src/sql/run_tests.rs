@@ -16,9 +16,9 @@ impl Fixture {
         Fixture { connection, guard, nesting: RefCell::default() }
     }
 
-    fn runner(&self, kind: Kind, output: Output) -> Runner<'_> {
+    fn runner(&self, kind: Kind, output: Output) -> StatementRunner<'_> {
         let Fixture { connection, guard, nesting } = self;
-        Runner { connection, guard, nesting, kind, output }
+        StatementRunner { connection, guard, nesting, kind, output }
     }
 
     fn run(&self, kind: Kind, output: Output, body: &str) -> String {

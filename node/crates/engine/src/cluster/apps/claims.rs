@@ -33,7 +33,7 @@ const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout for a voter to report its silence, in addition to two round trips.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a request waits for its command's first report. Commands up to 0.2.0 send none.
+/// How long a request waits for its runner's first report. Runners up to 0.2.0 send none.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed attempt.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -46,7 +46,7 @@ const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_millis(500);
 const FIRST_RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-const SILENT_COMMAND: &str = "its `quire run` has stopped responding";
+const SILENT_RUNNER: &str = "its `quire run` has stopped responding";
 
 /// The error message for a connection that may not write because its claim is invalid.
 pub(crate) const NO_VALID_CLAIM: &str =
@@ -264,7 +264,7 @@ impl Claim {
                 return self.lose("its node's disk is stalled");
             }
             let sent_at = Instant::now();
-            // A sole voter counts only the time for which it has seen its command silent.
+            // A sole voter counts only the time for which it has seen its runner silent.
             if !is_silent && is_sole_voter(&node) {
                 renewed_at = sent_at;
             }
@@ -286,7 +286,7 @@ impl Claim {
             let limit = if self.number.is_some() { left.min(RENEW_TIMEOUT) } else { ATTEMPT_TIMEOUT };
             is_silent = self.node.apps.is_silent(&self.app);
             let response = match is_silent {
-                true => PeerResponse::Unavailable(SILENT_COMMAND.into()),
+                true => PeerResponse::Unavailable(SILENT_RUNNER.into()),
                 false => match self.observe().await {
                     Some(response) => response,
                     None => attempt(&self.node, &request, limit, limit).await,
@@ -336,7 +336,7 @@ impl Claim {
             };
             let may_expire = is_silent || !is_sole_voter(&node);
             if self.number.is_some() && may_expire && renewed_at.elapsed() >= LOCAL_EXPIRY {
-                return self.lose(if is_silent { SILENT_COMMAND } else { "no leader could be reached" });
+                return self.lose(if is_silent { SILENT_RUNNER } else { "no leader could be reached" });
             }
             // Wake up on a change of leader, so that the new leader learns of the claim at once.
             let changed = status.wait_for(|now| (now.term, now.leader) != leader);
@@ -346,20 +346,20 @@ impl Claim {
         }
     }
 
-    /// The report of the command that requests the claim. Another one on this node may still run the app.
+    /// The report of the runner that requests the claim. Another one on this node may still run the app.
     fn requester(&self) -> Option<RunReport> {
         let runs = self.node.apps.connected(|run| run.single && run.app == self.app);
         runs.into_iter().max_by_key(|run| run.since.is_none())
     }
 
-    /// Waits until the command's paths are known. Its report has a connection of its own, and may come later.
+    /// Waits until the runner's paths are known. Its report has a connection of its own, and may come later.
     async fn wait_for_report(&self) {
         while self.requester().is_none() && self.node.app_data(&self.app).is_some() {
             tokio::time::sleep(HANDOVER_POLL_INTERVAL).await;
         }
     }
 
-    /// Whether this node's command is known to be unable to stand in for that on the `last_holder`.
+    /// Whether this node's runner is known to be unable to stand in for that on the `last_holder`.
     fn is_impaired(&self, last_holder: Option<NodeId>) -> bool {
         let declared = last_holder.and_then(|id| self.node.app_record(&self.app)?.nodes.remove(&id));
         let data = declared.filter(|declared| !declared.multiple).unwrap_or_default().data;
@@ -418,7 +418,7 @@ impl Drop for Claim {
             PeerRequest::GiveUp { node_id: self.node.id(), session: self.session, app: self.app.clone() };
         let (node, number, expiry) = (self.node.clone(), self.number.or(self.lost), Instant::now() + EXPIRY);
         self.node.spawn(async move {
-            // Sidecars outlive a command that was killed.
+            // Sidecars outlive a runner that was killed.
             while number.is_some_and(|number| node.claims.is_in_use(number)) && Instant::now() < expiry {
                 tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
             }

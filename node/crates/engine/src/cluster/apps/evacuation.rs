@@ -1,4 +1,4 @@
-//! A node that is about to stop, or whose disk is full, hands its `--single` apps over. It tells their commands that a
+//! A node that is about to stop, or whose disk is full, hands its `--single` apps over. It tells their runners that a
 //! move takes them elsewhere, and stops requesting claims. So each app is drained, and ends before its claim does.
 //!
 //! A node whose disk is stalled gives up its claims instead, as an orderly stop would wait for that disk.
@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A command has its own timeout for each step, and loses its claim if it freezes. This limits their sum.
+/// A runner has its own timeout for each step, and loses its claim if it freezes. This limits their sum.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long the standbys get to take the claim.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -27,7 +27,7 @@ const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const MEASURE_DELAY: Duration = Duration::from_secs(3);
 /// A standby with less free space may be full before the app has started.
 const MIN_STANDBY_BYTES: u64 = 16 << 20;
-/// Timeout for a member's report, in addition to two round trips. A command's own report waits meanwhile.
+/// Timeout for a member's report, in addition to two round trips. A runner's own report waits meanwhile.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the leader to tell whether there is a ready standby.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -52,7 +52,7 @@ pub(crate) async fn must_leave(node: &Arc<Node>, run: &RunReport, placement: &Pl
     is_full && is_due(node, placement) && can_start_elsewhere(node, run).await
 }
 
-/// Whether this node's disk is stalled, and a command's app could start elsewhere. It takes a bounded time, as the renewal
+/// Whether this node's disk is stalled, and a runner's app could start elsewhere. It takes a bounded time, as the renewal
 /// of the claim waits.
 pub(super) async fn can_escape_stall(node: &Arc<Node>, run: &RunReport) -> bool {
     if node.disk_stalled().is_none() || !can_start_elsewhere(node, run).await {
@@ -102,7 +102,7 @@ fn can_take_over(member: &MemberReport, active: &RunReport) -> bool {
 /// Before a shutdown: returns once the apps have left.
 pub async fn run(node: &Arc<Node>) {
     node.claims.set_evacuating();
-    // Commands of 0.3.0 and earlier know no moves.
+    // Runners of 0.3.0 and earlier know no moves.
     let runs = node.apps.connected(|run| run.single && run.version.is_some());
     join_all(runs.iter().map(|run| hand_over(node, &run.app))).await;
 }

@@ -1,4 +1,4 @@
-//! Keeps the apps' records ([`quire_node_apps::record`]). Each node declares its own commands to the leader,
+//! Keeps the apps' records ([`quire_node_apps::record`]). Each node declares its own runners to the leader,
 //! whenever their reports differ from the record. A leader of 0.3.0 or earlier refuses that, so nothing is recorded.
 //!
 //! [`claims`] decides where an app runs, and [`moves`] changes that on request. `node::apps` holds the state of all three.
@@ -34,7 +34,7 @@ use tracing::{debug, warn};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the leader to serve an operator's request.
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The interval between attempts to withdraw a retired command.
+/// The interval between attempts to withdraw a retired runner.
 const RETIRE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of records. Each manifest and snapshot has them all.
 const MAX_RECORDS: usize = 1000;
@@ -173,7 +173,7 @@ async fn update_for_holder(
     .await
 }
 
-/// Writes this node's departed commands to its disk. A stalled disk doesn't delay the caller for long.
+/// Writes this node's departed runners to its disk. A stalled disk doesn't delay the caller for long.
 pub(crate) async fn store(node: &Arc<Node>) {
     let task_node = node.clone();
     let stored = node.context().on_thread(move || task_node.apps.store());
@@ -182,7 +182,7 @@ pub(crate) async fn store(node: &Arc<Node>) {
     }
 }
 
-/// Tells the leader of this node's commands of an app, if the record differs. Makes one attempt.
+/// Tells the leader of this node's runners of an app, if the record differs. Makes one attempt.
 pub(crate) async fn declare(node: &Arc<Node>, app: &str) {
     let limit = request_timeout(node, node.raft_status().leader);
     let declared = async {
@@ -203,7 +203,7 @@ pub(crate) async fn declare(node: &Arc<Node>, app: &str) {
     }
 }
 
-/// Tells the leader that a command runs its app, if that changes the record. Makes one attempt.
+/// Tells the leader that a runner runs its app, if that changes the record. Makes one attempt.
 pub(crate) async fn record_start(node: &Arc<Node>, run: &RunReport) {
     let Some(paths) = run.paths.as_ref().filter(|_| run.since.is_some()) else { return };
     let record = node.app_record(&run.app).unwrap_or_default();
@@ -222,7 +222,7 @@ pub(crate) async fn record_start(node: &Arc<Node>, run: &RunReport) {
     }
 }
 
-/// Withdraws the commands that have retired while no leader responded, for as long as the node runs.
+/// Withdraws the runners that have retired while no leader responded, for as long as the node runs.
 pub async fn withdraw_retired(node: Arc<Node>) {
     loop {
         sleep(RETIRE_INTERVAL).await;
@@ -255,7 +255,7 @@ async fn passed_elsewhere(node: &Arc<Node>, app: &str, placement: &Placement) ->
     if placement.target != Whereabouts::Nowhere {
         return None;
     }
-    let run = moves::command_on(node, holder, app).await?;
+    let run = moves::runner_on(node, holder, app).await?;
     let has_passed = run.phase == Some(AppPhase::Healthy) && !run.is_pinned;
     has_passed.then_some(PassedStart { release: run.release, had_errors: run.had_start_errors })
 }
@@ -265,7 +265,7 @@ pub(crate) async fn placement(node: &Arc<Node>, app: &str) -> Option<Placement> 
     locate(node, &RunReport { app: app.to_owned(), ..RunReport::default() }).await.ok().flatten()
 }
 
-/// Why a `--single` command must not start under its name.
+/// Why a `--single` runner must not start under its name.
 pub(crate) async fn find_conflict(node: &Arc<Node>, run: &RunReport, check: &NameCheck) -> Option<String> {
     let app = &run.app;
     // A deployment may start the same command in a new directory first.
@@ -322,7 +322,7 @@ async fn ask(node: &Arc<Node>, id: NodeId, request: PeerRequest) -> PeerResponse
     }
 }
 
-/// The commands of a member, if it responds.
+/// The runners of a member, if it responds.
 pub(super) async fn fetch(node: &Arc<Node>, id: NodeId) -> Option<NodeApps> {
     if id == node.id() {
         return Some(node.app_report());
@@ -340,7 +340,7 @@ pub(super) async fn fetch(node: &Arc<Node>, id: NodeId) -> Option<NodeApps> {
 
 /// This node's response to [`PeerRequest::Apps`].
 pub(super) fn report_with_imports(node: &Node) -> NodeApps {
-    // Where locks can't be read, no command has been able to take one.
+    // Where locks can't be read, no runner has been able to take one.
     let imports = pending_imports::list(&node.config().data_dir.join("db")).unwrap_or_default();
     NodeApps { imports, ..node.app_report() }
 }
@@ -367,7 +367,7 @@ pub async fn statuses(node: &Arc<Node>) -> Vec<AppStatus> {
     quire_node_apps::statuses(&reports.into_iter().flatten().collect(), &node.app_records())
 }
 
-/// Deletes an app's record, and has the members forget its departed commands. Returns the members whose commands
+/// Deletes an app's record, and has the members forget its departed runners. Returns the members whose runners
 /// still run, and so record the app again.
 pub async fn remove(node: &Arc<Node>, app: &str) -> Result<Vec<NodeId>, LeaderError> {
     let members = node.raft_status().peers.into_keys();

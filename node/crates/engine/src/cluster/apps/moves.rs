@@ -1,4 +1,4 @@
-//! `quire app move`. The leader checks the target and records the move ([`AppMove`]). The holder's command learns of it
+//! `quire app move`. The leader checks the target and records the move ([`AppMove`]). The holder's runner learns of it
 //! with its next report and leaves, and only the target gets the claim. Whichever node leads then watches the target,
 //! so a move ends even if its caller or the leader is lost. A new leader restarts its timeout. A second move
 //! replaces the first, and returns to the same node if it fails.
@@ -27,13 +27,13 @@ const GONE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How much longer than the timeouts of both stages the caller waits.
 const OUTCOME_MARGIN: Duration = Duration::from_secs(120);
 
-/// A member's command for a `--single` app; the active one if there are several.
-pub(super) async fn command_on(node: &Arc<Node>, id: NodeId, app: &str) -> Option<RunReport> {
+/// A member's runner for a `--single` app; the active one if there are several.
+pub(super) async fn runner_on(node: &Arc<Node>, id: NodeId, app: &str) -> Option<RunReport> {
     let runs = fetch(node, id).await?.runs.into_iter();
     runs.filter(|run| run.single && run.app == app && !run.is_silent).max_by_key(|run| run.since)
 }
 
-/// Why a member's command can't take an app over. An app that returns to it needs only the release that it had there.
+/// Why a member's runner can't take an app over. An app that returns to it needs only the release that it had there.
 fn obstacle(run: Option<&RunReport>, source: &RunReport, is_return: bool) -> Option<String> {
     let Some(run) = run else { return Some("no `quire run` stands by there".into()) };
     if run.version.is_none() {
@@ -78,7 +78,7 @@ pub(super) async fn begin(
     candidates.extend(origin.map(|end| end.node).filter(|_| to.is_none()));
     candidates.sort_by_key(|id| (origin.is_none_or(|end| end.node != *id), *id < from, *id));
     candidates.dedup();
-    let runs = join_all(candidates.iter().chain([&from]).map(|id| command_on(node, *id, app))).await;
+    let runs = join_all(candidates.iter().chain([&from]).map(|id| runner_on(node, *id, app))).await;
     let source = runs.last().and_then(Option::as_ref).filter(|run| run.version.is_some()).ok_or_else(|| {
         let holder = node.label(from);
         PeerResponse::Unavailable(format!(
@@ -115,7 +115,7 @@ pub(super) async fn begin(
 struct Watched {
     current: AppMove,
     began: Instant,
-    /// When the target's command last reported.
+    /// When the target's runner last reported.
     seen: Instant,
 }
 
@@ -140,7 +140,7 @@ pub async fn run(node: Arc<Node>) {
 }
 
 async fn advance(node: &Arc<Node>, app: &str, Watched { current, began, seen }: &mut Watched) -> Option<()> {
-    let run = command_on(node, current.target()?.node, app).await;
+    let run = runner_on(node, current.target()?.node, app).await;
     if run.is_some() {
         *seen = Instant::now();
     } else if seen.elapsed() < GONE_TIMEOUT {
@@ -203,7 +203,7 @@ pub async fn move_all_from(node: &Arc<Node>, id: NodeId, limit: Duration) -> Vec
     let deadline = Instant::now() + limit;
     let moves = records.into_iter().map(|(app, record)| async move {
         // A member that doesn't respond loses its apps in a failover.
-        timeout_at(deadline, command_on(node, id, &app)).await.ok()??.since?;
+        timeout_at(deadline, runner_on(node, id, &app)).await.ok()??.since?;
         if record.nodes.len() == 1 {
             return Some((app, "it has no standby".into()));
         }

@@ -26,7 +26,7 @@ pub(crate) struct Claims {
 struct LocalClaims {
     /// Claims that this node holds, with their apps, and the time before which no other node gets them.
     held: BTreeMap<u64, (String, Instant)>,
-    /// The last heartbeat of each command.
+    /// The last heartbeat of each runner.
     heartbeats: BTreeMap<SessionId, LastHeartbeat>,
     /// Whether the node is about to stop, and hands its apps over.
     is_evacuating: bool,
@@ -41,7 +41,7 @@ struct LocalClaims {
 #[derive(Debug)]
 struct LastHeartbeat {
     heartbeat: AppHeartbeat,
-    /// The command's process, if it is visible here.
+    /// The runner's process, if it is visible here.
     pid: Option<u32>,
     at: Instant,
 }
@@ -56,7 +56,7 @@ struct FileBarrier {
 }
 
 impl LocalClaims {
-    /// The commands that may have processes under a claim. A frozen one isn't waited for.
+    /// The runners that may have processes under a claim. A frozen one isn't waited for.
     fn users(&self, claim: u64) -> impl Iterator<Item = &AppHeartbeat> {
         let recent = self.heartbeats.values().filter(|last| clock::since(last.at) < EXPIRY);
         recent.map(|last| &last.heartbeat).filter(move |heartbeat| heartbeat.claim == Some(claim))
@@ -104,7 +104,7 @@ impl Claims {
         lock(&self.local).is_evacuating
     }
 
-    /// Records a command's heartbeat, and returns what this node knows by itself.
+    /// Records a runner's heartbeat, and returns what this node knows by itself.
     pub(crate) fn record_heartbeat(
         &self,
         session: SessionId,
@@ -113,9 +113,9 @@ impl Claims {
     ) -> HeartbeatResponse {
         let (mut local, now) = (lock(&self.local), clock::now());
         local.heartbeats.insert(session, LastHeartbeat { heartbeat: heartbeat.clone(), pid, at: now });
-        let commands =
+        let runners =
             || local.heartbeats.values().map(|last| &last.heartbeat).filter(|it| it.app == heartbeat.app);
-        let primaries = commands().filter(|it| it.primary.is_some() && heartbeat.primary.is_none());
+        let primaries = runners().filter(|it| it.primary.is_some() && heartbeat.primary.is_none());
         let expiry = heartbeat.claim.and_then(|claim| local.held.get(&claim));
         HeartbeatResponse {
             valid_ms: expiry
@@ -123,8 +123,8 @@ impl Claims {
             sidecars: heartbeat
                 .claim
                 .map_or(0, |claim| local.users(claim).filter(|it| it.primary.is_none()).count()),
-            wanted_searches: commands().map(|it| it.wanted_searches).max().unwrap_or(0),
-            job_began: commands()
+            wanted_searches: runners().map(|it| it.wanted_searches).max().unwrap_or(0),
+            job_began: runners()
                 .filter(|it| it.wanted_searches > 0)
                 .map(|it| it.job_began)
                 .min()
@@ -134,12 +134,12 @@ impl Claims {
         }
     }
 
-    /// Whether a command may still have processes under a claim.
+    /// Whether a runner may still have processes under a claim.
     pub(crate) fn is_in_use(&self, claim: u64) -> bool {
         lock(&self.local).users(claim).next().is_some()
     }
 
-    /// The claims under which the descendants of commands write, by the command's process.
+    /// The claims under which the descendants of runners write, by the runner's process.
     pub(crate) fn inherited(&self) -> BTreeMap<u32, u64> {
         let local = lock(&self.local);
         local.heartbeats.values().filter_map(|last| last.pid.zip(last.heartbeat.inherited_claim())).collect()

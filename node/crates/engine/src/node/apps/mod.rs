@@ -1,6 +1,6 @@
-//! The `quire run` commands of this node: their reports and claims ([`quire_node_apps`]).
+//! The runners (`quire run` processes) of this node: their reports and claims ([`quire_node_apps`]).
 //!
-//! The last report of a command that has departed stays until the next command takes its place, and inherits its
+//! The last report of a runner that has departed stays until the next runner takes its place, and inherits its
 //! exits. So the status sees a crash loop that a service manager drives. `DIR/apps` has those reports as a JSON array.
 //! If it can't be read, the node starts without them.
 
@@ -21,11 +21,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// Maximum number of commands that a node's report lists, and of departed ones. Services come first.
+/// Maximum number of runners that a node's report lists, and of departed ones. Services come first.
 const MAX_LISTED: usize = 100;
-/// A command reports each second. After this long without a report it counts as frozen.
+/// A runner reports each second. After this long without a report it counts as frozen.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A command that is stopped within this time after the start of its like has been replaced by that.
+/// A runner that is stopped within this time after the start of its like has been replaced by that.
 const OVERLAP_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
@@ -33,12 +33,12 @@ struct Connected {
     report: RunReport,
     connected_at: Instant,
     reported_at: Instant,
-    /// The exits of the command that this one has replaced.
+    /// The exits of the runner that this one has replaced.
     inherited: Vec<ExitRecord>,
 }
 
 impl Connected {
-    /// Commands of 0.3.0 and earlier are never silent, so that they keep their claims as before.
+    /// Runners of 0.3.0 and earlier are never silent, so that they keep their claims as before.
     fn is_silent(&self) -> bool {
         self.report.version.is_some() && clock::since(self.reported_at) >= SILENCE_TIMEOUT
     }
@@ -51,7 +51,7 @@ impl Connected {
 }
 
 #[derive(Debug, Default)]
-struct Commands {
+struct Runners {
     connected: BTreeMap<SessionId, Connected>,
     /// Oldest first.
     departed: Vec<RunReport>,
@@ -60,7 +60,7 @@ struct Commands {
 #[derive(Debug)]
 pub(crate) struct LocalApps {
     path: PathBuf,
-    commands: Mutex<Commands>,
+    runners: Mutex<Runners>,
     claims: Mutex<BTreeMap<SessionId, ClaimReport>>,
     /// Held while the file is written.
     storing: Mutex<()>,
@@ -74,21 +74,21 @@ impl LocalApps {
     pub(crate) fn load(directory: &Path) -> LocalApps {
         let path = directory.join("apps");
         let departed = std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        let commands = Mutex::new(Commands { departed: departed.unwrap_or_default(), ..Commands::default() });
+        let runners = Mutex::new(Runners { departed: departed.unwrap_or_default(), ..Runners::default() });
         let (claims, storing, declaring, writing) = Default::default();
-        LocalApps { path, commands, claims, storing, declaring, writing }
+        LocalApps { path, runners, claims, storing, declaring, writing }
     }
 
     /// Writes the file. Blocks.
     pub(crate) fn store(&self) -> io::Result<()> {
         let _guard = lock(&self.storing);
-        let departed = serde_json::to_vec(&lock(&self.commands).departed)?;
+        let departed = serde_json::to_vec(&lock(&self.runners).departed)?;
         replace_file(&self.path, &departed)
     }
 
     /// Records a report. Returns whether the file must be written.
-    pub(crate) fn set_run(&self, session: SessionId, report: RunReport) -> bool {
-        let Commands { connected, departed } = &mut *lock(&self.commands);
+    pub(crate) fn set_runner(&self, session: SessionId, report: RunReport) -> bool {
+        let Runners { connected, departed } = &mut *lock(&self.runners);
         if let Some(known) = connected.get_mut(&session) {
             (known.report, known.reported_at) = (report, clock::now());
             return false;
@@ -106,9 +106,9 @@ impl LocalApps {
         replaced.is_some()
     }
 
-    /// Records the end of a command. Returns whether the file must be written.
+    /// Records the end of a runner. Returns whether the file must be written.
     pub(crate) fn depart(&self, session: SessionId) -> bool {
-        let Commands { connected, departed } = &mut *lock(&self.commands);
+        let Runners { connected, departed } = &mut *lock(&self.runners);
         let Some(mut last) = connected.remove(&session).map(|it| it.full_report()) else { return false };
         let now = clock::unix_millis();
         if last.is_service && last.ending.is_none() {
@@ -138,30 +138,30 @@ impl LocalApps {
         true
     }
 
-    /// Drops the departed commands that `is_obsolete` selects. Returns whether the file must be written.
+    /// Drops the departed runners that `is_obsolete` selects. Returns whether the file must be written.
     pub(crate) fn forget(&self, is_obsolete: impl Fn(&RunReport) -> bool) -> bool {
-        let departed = &mut lock(&self.commands).departed;
+        let departed = &mut lock(&self.runners).departed;
         let before = departed.len();
         departed.retain(|old| !is_obsolete(old));
         departed.len() < before
     }
 
-    /// The reports of the connected commands that `is_selected` accepts.
+    /// The reports of the connected runners that `is_selected` accepts.
     pub(crate) fn connected(&self, is_selected: impl Fn(&RunReport) -> bool) -> Vec<RunReport> {
-        let commands = lock(&self.commands);
-        commands.connected.values().map(|it| &it.report).filter(|it| is_selected(it)).cloned().collect()
+        let runners = lock(&self.runners);
+        runners.connected.values().map(|it| &it.report).filter(|it| is_selected(it)).cloned().collect()
     }
 
     /// The apps with a service that has retired, which the leader may not know yet.
     pub(crate) fn retired(&self) -> BTreeSet<String> {
-        let commands = lock(&self.commands);
-        let retired = commands.departed.iter().filter(|old| old.ending == Some(Ending::Retired));
+        let runners = lock(&self.runners);
+        let retired = runners.departed.iter().filter(|old| old.ending == Some(Ending::Retired));
         retired.map(|old| old.app.clone()).collect()
     }
 
     /// What an app's record should say of this node.
     pub(crate) fn declaration(&self, app: &str) -> Option<AppDeclaration> {
-        let Commands { connected, departed } = &*lock(&self.commands);
+        let Runners { connected, departed } = &*lock(&self.runners);
         let expected = departed.iter().filter(|old| old.ending != Some(Ending::Retired));
         let all = connected.values().map(|it| &it.report).chain(expected);
         let services = all.filter(|run| run.is_service && run.app == app);
@@ -169,11 +169,11 @@ impl LocalApps {
             .fold(None, |declared: Option<AppDeclaration>, run| Some(declared.unwrap_or_default().with(run)))
     }
 
-    /// Whether all commands that could use an app's claim have stopped reporting.
+    /// Whether all runners that could use an app's claim have stopped reporting.
     pub(crate) fn is_silent(&self, app: &str) -> bool {
-        let commands = lock(&self.commands);
+        let runners = lock(&self.runners);
         let mut own =
-            commands.connected.values().filter(|it| it.report.single && it.report.app == app).peekable();
+            runners.connected.values().filter(|it| it.report.single && it.report.app == app).peekable();
         own.peek().is_some() && own.all(Connected::is_silent)
     }
 
@@ -202,12 +202,12 @@ impl Node {
         AppRecord::all(&self.settings().cluster().borrow())
     }
 
-    /// This node's commands.
+    /// This node's runners.
     pub(crate) fn app_report(&self) -> NodeApps {
         let claims = lock(&self.apps.claims).values().take(MAX_LISTED).cloned().collect();
         let (mut runs, departed): (Vec<_>, _) = {
-            let commands = lock(&self.apps.commands);
-            (commands.connected.values().map(Connected::full_report).collect(), commands.departed.clone())
+            let runners = lock(&self.apps.runners);
+            (runners.connected.values().map(Connected::full_report).collect(), runners.departed.clone())
         };
         runs.sort_by_key(|run| (!run.single, !run.is_service));
         runs.truncate(MAX_LISTED);
@@ -255,14 +255,14 @@ mod tests {
     fn only_its_successor_replaces_a_failed_command() {
         let dir = tempfile::tempdir().unwrap();
         let apps = LocalApps::load(dir.path());
-        let has_failed = || lock(&apps.commands).departed.iter().any(|old| old.single);
-        [1, 2].into_iter().for_each(|session| _ = apps.set_run(session, service(true, "server")));
+        let has_failed = || lock(&apps.runners).departed.iter().any(|old| old.single);
+        [1, 2].into_iter().for_each(|session| _ = apps.set_runner(session, service(true, "server")));
         apps.depart(2);
         assert!(!has_failed());
         apps.depart(1);
-        apps.set_run(3, service(false, "script"));
+        apps.set_runner(3, service(false, "script"));
         assert!(has_failed());
-        apps.set_run(4, service(true, "new server"));
+        apps.set_runner(4, service(true, "new server"));
         assert!(!has_failed());
     }
 
@@ -274,10 +274,13 @@ mod tests {
         {
             let dir = tempfile::tempdir().unwrap();
             let apps = LocalApps::load(dir.path());
-            apps.set_run(1, RunReport { ending: Some(Ending::Stopped), ..service(false, "server") });
-            apps.set_run(session, RunReport { command: "new release".into(), ..service(false, arguments) });
+            apps.set_runner(1, RunReport { ending: Some(Ending::Stopped), ..service(false, "server") });
+            apps.set_runner(
+                session,
+                RunReport { command: "new release".into(), ..service(false, arguments) },
+            );
             apps.depart(1);
-            assert_eq!(!lock(&apps.commands).departed.is_empty(), is_missed);
+            assert_eq!(!lock(&apps.runners).departed.is_empty(), is_missed);
         }
     }
 }

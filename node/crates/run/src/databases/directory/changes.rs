@@ -147,7 +147,7 @@ impl AppDirectory {
         Ok(())
     }
 
-    /// Ends the rename of a killed command. Its source may be outside the directory.
+    /// Ends the rename of a killed runner. Its source may be outside the directory.
     pub(super) fn settle_interrupted_rename(&self, catalog: &Catalog) {
         if !self.rename_record().is_symlink() && !self.directory_records()[0].is_symlink() {
             return;

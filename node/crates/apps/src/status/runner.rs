@@ -1,23 +1,23 @@
-//! What one command contributes to its app's status.
+//! What one runner contributes to its app's status.
 
 use super::{AppFault, OnNode};
 use crate::{Ending, ExitRecord, FilesReport, NodeApps, RunReport, released};
 use quire_node_core::faults::{FaultCause, Severity};
 
-/// A command, connected or departed, with its node.
+/// A runner, connected or departed, with its node.
 #[derive(Clone, Copy)]
-pub(super) struct ReportedRun<'a> {
+pub(super) struct ReportedRunner<'a> {
     pub id: u64,
     pub node: &'a NodeApps,
     pub report: &'a RunReport,
 }
 
-/// Those commands that haven't departed.
-pub(super) fn connected<'a>(runs: &[ReportedRun<'a>]) -> Vec<ReportedRun<'a>> {
-    runs.iter().filter(|run| !run.has_departed()).copied().collect()
+/// Those runners that haven't departed.
+pub(super) fn connected<'a>(runners: &[ReportedRunner<'a>]) -> Vec<ReportedRunner<'a>> {
+    runners.iter().filter(|runner| !runner.has_departed()).copied().collect()
 }
 
-impl ReportedRun<'_> {
+impl ReportedRunner<'_> {
     pub(super) fn on_node<T>(&self, item: T) -> OnNode<T> {
         OnNode { node: self.id.to_string(), item }
     }
@@ -26,7 +26,7 @@ impl ReportedRun<'_> {
         self.report.recent_failures(self.node.time)
     }
 
-    /// A command of 0.3.0 or earlier may be a service.
+    /// A runner of 0.3.0 or earlier may be a service.
     pub(super) fn is_one_off(&self) -> bool {
         !self.report.is_service && self.report.version.is_some()
     }
@@ -40,7 +40,7 @@ impl ReportedRun<'_> {
         self.report.ending.is_some()
     }
 
-    /// The state of its files, if some command of the app has `--files`.
+    /// The state of its files, if some runner of the app has `--files`.
     pub(super) fn files(&self) -> FilesReport {
         let Some(mut files) = self.report.files.clone() else {
             return FilesReport {
@@ -48,7 +48,7 @@ impl ReportedRun<'_> {
                 ..FilesReport::default()
             };
         };
-        // That command's own message advises another name, which would run the app twice.
+        // That runner's own message advises another name, which would run the app twice.
         if released::is_too_old_for_files(self.report) {
             files.problem = Some("its `quire run` is too old to read the app's files".into());
         }
@@ -68,7 +68,7 @@ impl ReportedRun<'_> {
         if self.has_departed() || self.report.is_silent {
             return faults;
         }
-        // Nothing that a one-off command does fails the status.
+        // Nothing that a one-off runner does fails the status.
         let worst = if self.is_one_off() { Severity::Warning } else { Severity::Degraded };
         for fault in &self.report.faults {
             faults.push(AppFault { level: released::level(fault).min(worst), ..fault.clone() });
@@ -76,27 +76,27 @@ impl ReportedRun<'_> {
         faults
     }
 
-    /// The faults that follow from the command's state, beside those that it lists itself.
+    /// The faults that follow from the runner's state, beside those that it lists itself.
     fn faults_of_service(&self) -> Vec<AppFault> {
         let RunReport { ending, is_silent, hook_error, health_error, .. } = self.report;
         match ending {
             Some(Ending::Failed) => vec![self.failure()],
             Some(_) => Vec::new(),
             None if *is_silent => {
-                vec![AppFault::of_command(FaultCause::CommandSilent, "its `quire run` doesn't respond")]
+                vec![AppFault::of_runner(FaultCause::CommandSilent, "its `quire run` doesn't respond")]
             }
             None => {
-                let hook = hook_error.iter().map(|why| AppFault::of_command(FaultCause::HookFailed, why));
+                let hook = hook_error.iter().map(|why| AppFault::of_runner(FaultCause::HookFailed, why));
                 let health =
-                    health_error.iter().map(|why| AppFault::of_command(FaultCause::AppUnhealthy, why));
+                    health_error.iter().map(|why| AppFault::of_runner(FaultCause::AppUnhealthy, why));
                 hook.chain(health).collect()
             }
         }
     }
 
-    /// The fault of a command that has failed.
+    /// The fault of a runner that has failed.
     fn failure(&self) -> AppFault {
-        let mut fault = AppFault::of_command(FaultCause::CommandFailed, "its `quire run` has failed");
+        let mut fault = AppFault::of_runner(FaultCause::CommandFailed, "its `quire run` has failed");
         let Some(exit) = self.report.exits.first() else { return fault };
         fault.problem += &format!(" ({})", exit.reason);
         if let Some(remedy) = &exit.remedy {
