@@ -18,14 +18,18 @@ const LAYOUTS: [&str; 6] = [
     "--app shop --db storage/app.db",
 ];
 
+fn founder_flags(shops: &[Shop; 3], layout: &str) -> String {
+    let key = shops[0].machine.app_dir("keys").join("cluster.key");
+    ClusterKey::generate(&key).unwrap();
+    let addresses = Vec::from_iter(shops.iter().map(|shop| format!("{}:4002", shop.machine.ip))).join(",");
+    format!("{layout} --cluster-key {} --bootstrap-expect 3 --join {addresses}", key.display())
+}
+
 /// Starts three machines at once, of which a random one has the data. A slow one goes on only once the others have done all
 /// that they can without it.
 fn found_cluster(rng: &mut Rng, layout: &str, is_slow: bool) {
     let mut shops = [1, 2, 3].map(Shop::new);
-    let key = shops[0].machine.app_dir("keys").join("cluster.key");
-    ClusterKey::generate(&key).unwrap();
-    let addresses = Vec::from_iter(shops.iter().map(|shop| format!("{}:4002", shop.machine.ip))).join(",");
-    let flags = format!("{layout} --cluster-key {} --bootstrap-expect 3 --join {addresses}", key.display());
+    let flags = founder_flags(&shops, layout);
     shops[0].fill("real");
     for shop in &shops[1..] {
         let leftovers = rng.pick(&[&[][..], &[".keep"], &[".keep", "app.db"]]);
@@ -80,6 +84,25 @@ fn check_data(shops: &[Shop; 3], layout: &str) {
 #[test]
 fn empty_founders_wait_for_a_slow_one_with_data() {
     found_cluster(&mut Rng::new(seed()), RAILS, true);
+}
+
+/// Regression: without `--single`, the others took the database that the import had created for the app's data.
+#[test]
+fn empty_founders_wait_for_one_that_restarts_during_its_import() {
+    let (mut shops, layout) = ([1, 2, 3].map(Shop::new), LAYOUTS[5]);
+    let flags = founder_flags(&shops, layout);
+    shops[0].fill("real");
+    stock(&shops[0].path("app.db"), "CREATE TABLE large AS SELECT zeroblob(30000000)").unwrap();
+    for (shop, id) in shops.iter_mut().zip(1..) {
+        shop.start(&format!("{flags} --node-id {id}"));
+    }
+    shops[1].wait("the import", || shops[1].data_dir.join("db/app.db").exists());
+    shops[0].stop();
+    shops[1].wait("the others", || {
+        shops[1].log().contains("waiting for the other") || shops[1].log().contains("serves")
+    });
+    shops[0].start(&format!("{flags} --node-id 1"));
+    check_data(&shops, layout);
 }
 
 #[test]

@@ -33,6 +33,7 @@ use quire_vfs::shim::vfs::SOCKET;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -54,6 +55,8 @@ pub(crate) struct FirstStart {
     is_new_here: bool,
     /// Whether its node is new, and has `--bootstrap-expect`.
     is_founder: bool,
+    /// Whether it has seen that the cluster doesn't have the app's data yet. An import begins by creating the database.
+    has_seen_no_data: AtomicBool,
     announced: Mutex<BTreeMap<DataKind, ImportAnnouncement>>,
     /// Until when it waits for founders that it hasn't heard from.
     founder_deadline: Mutex<Option<Instant>>,
@@ -80,6 +83,7 @@ impl FirstStart {
             has_files_flag: !args.files.is_empty(),
             is_new_here: false,
             is_founder: is_new_node && config.bootstrap_expect.is_some_and(|founders| founders > 1),
+            has_seen_no_data: AtomicBool::new(false),
             announced: Mutex::default(),
             founder_deadline: Mutex::default(),
         };
@@ -148,6 +152,7 @@ impl FirstStart {
         let (app, began, mut has_noted) = (&self.question.app, Instant::now(), false);
         while let Some(NodeSummary { imports: Some(imports), .. }) = self.ask().await {
             let is_pending = kinds.iter().any(|kind| imports.pending.contains(kind));
+            self.has_seen_no_data.fetch_or(is_pending || self.lacks_database(), Relaxed);
             if !is_pending && !self.waits_for_founder(imports.is_incomplete) {
                 return;
             }
@@ -166,7 +171,7 @@ impl FirstStart {
             return false;
         }
         // Without `--single`, only its databases show that the app has run, and that this node has merely rejoined.
-        let is_new_app = self.question.single || self.lacks_database();
+        let is_new_app = self.question.single || self.has_seen_no_data.load(Relaxed);
         self.is_founder
             && is_new_app
             && Instant::now() < *deadline.get_or_insert(Instant::now() + FOUNDER_TIMEOUT)
