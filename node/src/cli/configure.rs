@@ -55,7 +55,7 @@ fn user_or_service_dir(own: anyhow::Result<PathBuf>, service: &Path) -> anyhow::
 }
 
 pub(super) fn configure(args: NodeArgs) -> anyhow::Result<Config> {
-    configure_in(args, user_data_dir)
+    configure_in(args, |_| user_data_dir())
 }
 
 /// The settings of the node that serves an app. With `--join`, `--join-file` or `--raft-addr`, the default is the
@@ -68,9 +68,9 @@ pub(super) fn configure_for_app(
 ) -> anyhow::Result<(Config, Option<PathBuf>)> {
     let is_own = !args.join.is_empty() || args.join_file.is_some() || args.raft_addr.is_some();
     let mut replaced = None;
-    let config = configure_in(args, || {
+    let config = configure_in(args, |node| {
         let default = if is_own { user_data_dir() } else { default_app_data_dir() }?;
-        let Some(on_volume) = data_dir_on_volume(app, &default) else { return Ok(default) };
+        let Some(on_volume) = data_dir_on_volume(app, node, &default) else { return Ok(default) };
         replaced = Some(default);
         Ok(on_volume)
     })?;
@@ -79,7 +79,10 @@ pub(super) fn configure_for_app(
 
 /// Merges the arguments with the configuration file, and fills in missing settings from the data directory and the
 /// invitation.
-fn configure_in(args: NodeArgs, default: impl FnOnce() -> anyhow::Result<PathBuf>) -> anyhow::Result<Config> {
+fn configure_in(
+    args: NodeArgs,
+    default: impl FnOnce(&NodeArgs) -> anyhow::Result<PathBuf>,
+) -> anyhow::Result<Config> {
     let mut args = match &args.config {
         None => args,
         Some(path) => {
@@ -95,7 +98,7 @@ fn configure_in(args: NodeArgs, default: impl FnOnce() -> anyhow::Result<PathBuf
             bail!("{}: only a shell expands ~; give the full path", path.display());
         }
     }
-    let directory = args.data_dir.take().map_or_else(default, Ok)?;
+    let directory = args.data_dir.take().map_or_else(|| default(&args), Ok)?;
     if let Some(path) = &args.join_file {
         let text = text::read(path).with_context(|| path.display().to_string())?;
         let words =

@@ -77,7 +77,7 @@ pub fn run(args: &RunConfig, workers: &[WorkerCommand], config: &Config) -> anyh
     preflight::check(args, workers, config)?;
     preflight::create_directories(args, config)?;
     if let Some(default) = &args.replaced_data_dir {
-        volume::link_default(&config.data_dir, default)?;
+        volume::link_default(config, default)?;
     }
     let _hint = volume::warn_if_ephemeral(args, &config.data_dir);
     let program = args.app.first().map(|program| hooks::find(program)).transpose()?;

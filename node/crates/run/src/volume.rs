@@ -3,20 +3,31 @@
 //! An import moves a database into the node's directory. In a container, the default one is in the container's own layer,
 //! which the next deploy discards. So a new node gets the directory `.quire` beside the data instead, and a link at the
 //! default place leads other commands there. The next container finds the node by the same paths, and links it again.
+//!
+//! A node may also be disposable on purpose, if each container restores the archive or joins the cluster again. A stale node on the
+//! volume would break that, so the default stays for such flags, and for paths that already link to it.
 
 use crate::config::RunConfig;
 use crate::preflight::resolve;
 use crate::system::access::is_denied;
+use anyhow::Context as _;
 use quire_node_apps::printable;
 use quire_node_core::faults::FaultCause;
+use quire_node_engine::config::Config;
+use quire_node_engine::config::args::NodeArgs;
 use quire_node_engine::node::access::Access;
+use quire_node_engine::node::directory;
 use quire_node_local::faults::{self, RaisedFault};
 use quire_node_local::inode::mount_id;
 use quire_node_local::note;
-use quire_node_local::paths::{AppPath, follow};
-use quire_node_util::files::may_exist;
+use quire_node_local::paths::{AppPath, follow, locate};
+use quire_node_util::files::{beside, may_exist};
 use quire_node_util::user_files;
+use std::fs::Permissions;
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use walkdir::WalkDir;
 
 /// The name of a node's directory beside the app's data.
 const DIRECTORY_NAME: &str = ".quire";
@@ -48,9 +59,8 @@ impl Storage {
 }
 
 /// The directory for an app's node, if `default` has no node and wouldn't last as long as the app's data. Changes nothing.
-pub fn data_dir_on_volume(args: &RunConfig, default: &Path) -> Option<PathBuf> {
-    let is_unused = default.read_dir().map_or_else(|_| !may_exist(default), |mut all| all.next().is_none());
-    if !is_unused || Storage::of(default) != Storage::Ephemeral {
+pub fn data_dir_on_volume(args: &RunConfig, node: &NodeArgs, default: &Path) -> Option<PathBuf> {
+    if Storage::of(default) != Storage::Ephemeral || !is_empty(default) && !has_unused_node(node, default) {
         return None;
     }
     let mut places = data_directories(args);
@@ -59,11 +69,41 @@ pub fn data_dir_on_volume(args: &RunConfig, default: &Path) -> Option<PathBuf> {
     if let Some(node) = existing.find(|node| may_exist(&node.join("db"))) {
         return Some(node);
     }
+    if node.archive_takeover || node.restore_from.is_some() || links_into(args, default) {
+        return None;
+    }
     let is_writable = |directory: &&PathBuf| {
         let nearest = directory.ancestors().find(|it| may_exist(it));
         nearest.is_some_and(|it| !is_denied(it, rustix::fs::Access::WRITE_OK))
     };
     places.iter().find(is_writable).filter(|_| !args.eject).map(|directory| directory.join(DIRECTORY_NAME))
+}
+
+fn is_empty(directory: &Path) -> bool {
+    directory.read_dir().map_or_else(|_| !may_exist(directory), |mut all| all.next().is_none())
+}
+
+/// Whether the directory has a stopped node without databases, an archive or other members. A `quire run` without paths leaves
+/// such a node, as when an entry point runs it before the app.
+fn has_unused_node(node: &NodeArgs, directory: &Path) -> bool {
+    let is_alone = node.archive.is_none() && node.join.is_empty() && node.join_file.is_none();
+    // A node that others can reach records its address.
+    if !is_alone || ["archive", "raft-addr"].iter().any(|name| may_exist(&directory.join(name))) {
+        return false;
+    }
+    let Ok(mut files) = directory.join("db").read_dir() else { return false };
+    let has_databases =
+        files.any(|file| file.map_or(true, |file| file.path().extension() == Some("db".as_ref())));
+    !has_databases && directory::lock(&directory.join("lock")).is_ok()
+}
+
+/// Whether one of the app's paths links into a node's directory, which may not exist.
+fn links_into(args: &RunConfig, data_dir: &Path) -> bool {
+    let data_dir = resolve(data_dir);
+    let leads_there = |path: &Path| resolve(path).starts_with(&data_dir);
+    let mut below = args.dir.iter().flat_map(WalkDir::new).flatten();
+    args.db.iter().any(|file| leads_there(file))
+        || below.any(|entry| entry.path_is_symlink() && leads_there(entry.path()))
 }
 
 /// The directories at which the app has data, in the order of preference for its node.
@@ -74,7 +114,8 @@ fn data_directories(args: &RunConfig) -> Vec<PathBuf> {
             Ok(AppPath::Replicated { link: None, .. }) => continue,
             Ok(AppPath::Replicated { link: Some(link), .. } | AppPath::Interrupted { link, .. }) => link,
             Ok(AppPath::Ordinary(file)) => file,
-            Err(_) => resolve(file),
+            // A link to the database of an earlier container leads nowhere.
+            Err(_) => locate(file).unwrap_or_else(|| resolve(file)),
         };
         directories.extend(file.parent().map(Path::to_owned));
     }
@@ -90,7 +131,11 @@ fn data_directories(args: &RunConfig) -> Vec<PathBuf> {
 }
 
 /// Creates the directory that [`data_dir_on_volume`] has chosen, and the link to it.
-pub(crate) fn link_default(data_dir: &Path, default: &Path) -> anyhow::Result<()> {
+pub(crate) fn link_default(config: &Config, default: &Path) -> anyhow::Result<()> {
+    let data_dir = &config.data_dir;
+    if config.socket_group.is_none() && may_exist(data_dir) {
+        make_private(data_dir).with_context(|| data_dir.display().to_string())?;
+    }
     if !may_exist(data_dir) {
         Access::create_dir(data_dir)?;
         note!(
@@ -102,7 +147,10 @@ pub(crate) fn link_default(data_dir: &Path, default: &Path) -> anyhow::Result<()
     let link = || {
         default.parent().map_or(Ok(()), std::fs::create_dir_all)?;
         if user_files::find(default)?.is_some_and(|found| found.is_dir()) {
-            user_files::remove_directory(default)?;
+            match is_empty(default) {
+                true => user_files::remove_directory(default)?,
+                false => drop(user_files::set_aside(default, &beside(default, ".unused"))?),
+            }
         }
         user_files::link(data_dir, default)
     };
@@ -112,6 +160,24 @@ pub(crate) fn link_default(data_dir: &Path, default: &Path) -> anyhow::Result<()
             default.display(),
             data_dir.display()
         );
+    }
+    Ok(())
+}
+
+/// Takes back the rights that an entry point's `chmod -R` of the volume has given, with which the node wouldn't start.
+#[expect(clippy::disallowed_methods, reason = "these are the node's own files")]
+fn make_private(data_dir: &Path) -> io::Result<()> {
+    if Access::is_group_volume(data_dir) {
+        return Ok(());
+    }
+    // Files that are set aside keep their modes, further down.
+    for entry in WalkDir::new(data_dir).max_depth(1) {
+        let entry = entry?;
+        let found = entry.metadata()?;
+        if !found.is_symlink() && found.uid() == nix::unistd::geteuid().as_raw() && found.mode() & 0o077 != 0
+        {
+            std::fs::set_permissions(entry.path(), Permissions::from_mode(found.mode() & 0o700))?;
+        }
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ use std::process::Output;
 use tempfile::TempDir;
 
 const INSERT: &str = "sqlite3 storage/app.db 'INSERT INTO t VALUES (1)'";
+const COUNT: &str = "sqlite3 storage/app.db 'SELECT count(*) FROM t'";
 
 struct Container {
     machine: Machine,
@@ -32,7 +33,8 @@ impl Container {
     }
 
     fn replace(&mut self) {
-        self.home = tempfile::tempdir_in("/dev/shm").unwrap();
+        fs::remove_dir_all(self.home.path()).unwrap();
+        fs::create_dir(self.home.path()).unwrap();
     }
 
     fn default_dir(&self) -> PathBuf {
@@ -88,7 +90,10 @@ fn the_node_follows_the_data_onto_its_volume() {
 #[test]
 fn a_node_in_the_home_directory_stays_there_with_a_warning() {
     let Some(container) = Container::new() else { return };
-    printed(&container.run("", "true"));
+    printed(&container.run(
+        &format!("--db {}/other.db", container.home.path().display()),
+        "sqlite3 ~/other.db 'CREATE TABLE t(a)'",
+    ));
     let status = format!("\"$0\" status --http-addr {}", container.machine.http());
     let script =
         format!("for _ in $(seq 600); do {status} | grep -q tmpfs && break; sleep 0.1; done; {status}");
@@ -99,6 +104,65 @@ fn a_node_in_the_home_directory_stays_there_with_a_warning() {
         assert!(text.contains("loses the app's databases with its container"), "{text}");
     }
     assert!(!container.default_dir().is_symlink() && !container.volume.join("storage/.quire").exists());
+}
+
+/// Regression: the node of the first command made the default directory count as used.
+#[test]
+fn a_command_without_paths_may_run_before_the_app() {
+    let Some(mut container) = Container::new() else { return };
+    for _ in 0..2 {
+        container.replace();
+        printed(&container.run("", "true"));
+        printed(&container.run("--db storage/app.db", INSERT));
+    }
+    container.replace();
+    assert_eq!(printed(&container.run("--db storage/app.db", COUNT)), "3");
+}
+
+/// Regression: the node refused a directory and a key that others could change.
+#[test]
+fn an_entry_point_may_open_the_volume_to_others() {
+    let Some(mut container) = Container::new() else { return };
+    for mode in ["g+rwX", "777", "g+rwXs", "go-rwx"] {
+        printed(&container.run("--db storage/app.db", INSERT));
+        container.replace();
+        printed(
+            &std::process::Command::new("chmod").args(["-R", mode]).arg(&container.volume).output().unwrap(),
+        );
+    }
+    assert_eq!(printed(&container.run("--db storage/app.db", COUNT)), "5");
+}
+
+/// Each container restores the archive. Its first start has `--archive-takeover`, or else is one of 0.6.0, which never
+/// followed the data. Regression: the links then led to another node than the new one on the volume.
+#[test]
+fn a_disposable_node_stays_in_the_container() {
+    for paths in ["--db storage/app.db --files storage", "--dir storage --files storage"] {
+        let Some(mut container) = Container::new() else { return };
+        let archive = container.machine.app_dir("archive");
+        let flags = format!("--single=shop {paths} --archive {}", archive.display());
+        let first = container.run(&format!("{flags} --archive-takeover"), INSERT);
+        assert!(
+            first.status.success() && String::from_utf8_lossy(&first.stderr).contains("tmpfs"),
+            "{first:?}"
+        );
+        container.replace();
+        let second = container.run(&format!("{flags} --archive-takeover"), COUNT);
+        assert!(
+            printed(&second) == "2" && String::from_utf8_lossy(&second.stderr).contains("tmpfs"),
+            "{second:?}"
+        );
+        // The links alone keep it there. Without the archive this node has no rows, so it only has to be started.
+        container.replace();
+        container.run(&format!("--single=shop {paths}"), "true");
+        assert!(
+            container.default_dir().join("identity").exists() && !container.default_dir().is_symlink(),
+            "{paths}"
+        );
+        assert!(
+            !container.volume.join("storage/.quire").exists() && !container.volume.join(".quire").exists()
+        );
+    }
 }
 
 #[test]
