@@ -225,8 +225,10 @@ fn a_copy_that_the_node_has_kept_replaces_the_database() {
     let mut shop = imported("first");
     stock(&shop.data_dir.join("db/app.db.found-1"), "CREATE TABLE orders AS SELECT 'found' item").unwrap();
     shop.start(DB);
-    printed(&shop.shell(command_at_end(&shop.wait_status("a different copy is kept"), "quire restore")));
+    printed(&shop.shell(command_at_end(&shop.wait_status("a different copy is kept"), "quire backup")));
     shop.wait_orders("found");
+    let saved = shop.machine.app_dir("elsewhere").join("before-app.db.found-1");
+    assert_eq!(stock(&saved, ORDERS).unwrap(), "first");
 }
 
 #[test]

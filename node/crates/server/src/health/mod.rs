@@ -357,7 +357,8 @@ fn check_member(member: &Member, members: &[Member], view: &RaftView, findings: 
         findings.push(if is_repairable { found.advise(advice) } else { found });
     }
     for (name, file) in report.databases.iter().flat_map(|db| db.kept.iter().map(|file| (&db.name, file))) {
-        let advice = format!("Remove it, or replace the database with it, on that machine: {}", file.adopt);
+        let advice =
+            format!("Remove it, or replace the database with it, on that machine: {}", file.save_and_adopt());
         let what = format!("{name}: a different copy is kept as {}", file.path);
         findings.push(finding(FaultCause::CopyKept, &what).of_database(name).advise(&advice));
     }

@@ -38,11 +38,24 @@ impl KeptFile {
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display().to_string();
         KeptFile { adopt: format!("quire restore {} --db {database} --force", quoted(&path)), path }
     }
+
+    /// The commands that save the database in the current directory, and then replace it with this copy.
+    pub fn save_and_adopt(&self) -> String {
+        let file = Path::new(&self.path).file_name().unwrap_or_default().to_string_lossy();
+        let (backup, database) =
+            (quoted(&format!("before-{file}")), quoted(database_of(&file).unwrap_or_default()));
+        format!("quire backup {backup} --db {database} && {}", self.adopt)
+    }
 }
 
 impl fmt::Display for KeptFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "it is kept as {}; to replace the database with it, run `{}`", self.path, self.adopt)
+        write!(
+            f,
+            "it is kept as {}; to replace the database with it, run `{}`",
+            self.path,
+            self.save_and_adopt()
+        )
     }
 }
 
