@@ -144,7 +144,8 @@ fn split(bytes: &[u8]) -> Vec<Bytes> {
 
 #[test]
 fn golden_frames() {
-    let names: [&[u8]; 8] = [
+    let names: [&[u8]; 9] = [
+        b"quire-raft/9",
         b"quire-raft/8",
         b"quire-raft/7",
         b"quire-raft/6",

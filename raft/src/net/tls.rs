@@ -36,9 +36,11 @@ use crate::{ClusterKey, NodeId};
 /// | 6 | new node requests only |
 /// | 7 | new node requests; a leader closes a membership with two voters before it changes them (`membership.rs`) |
 /// | 8 | delta-encoded pages (`delta.rs`), and a new node request |
+/// | 9 | new node requests only |
 ///
 /// Each request declares the version that introduced it ([`crate::Message`]).
-pub(crate) const ALPN: [&[u8]; 8] = [
+pub(crate) const ALPN: [&[u8]; 9] = [
+    b"quire-raft/9",
     b"quire-raft/8",
     b"quire-raft/7",
     b"quire-raft/6",
@@ -243,7 +245,7 @@ mod tests {
         let tls = Tls::new(&key, 42, 4).unwrap();
         let again = Tls::new(&key, 43, 4).unwrap();
         assert_eq!(tls.server.alpn_protocols, again.client.alpn_protocols);
-        assert_eq!(ALPN.map(version_of), [8, 7, 6, 5, 4, 3, 2, 1]);
+        assert_eq!(ALPN.map(version_of), [9, 8, 7, 6, 5, 4, 3, 2, 1]);
         assert_eq!(Tls::new(&key, 44, 1).unwrap().client.alpn_protocols, [b"quire-raft/1"]);
     }
 
