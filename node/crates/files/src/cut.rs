@@ -8,6 +8,7 @@
 use super::attributes::Accounts;
 use super::chunks::FileExtent;
 use super::content::{Consistency, Unread};
+use super::ignored;
 use super::index::Indexed;
 use super::open::{OpenFileState, SMALL_FILE_BYTES};
 use super::progress::WorkProgress;
@@ -131,7 +132,7 @@ impl<'a> Cut<'a> {
         while let Some((name, change)) = due.pop() {
             transaction.progress.advance()?;
             self.unread.remove(&name);
-            let found = self.root.inspect(&name).with_context(|| self.shown(&name))?;
+            let found = ignored::inspect_for_cut(self.root, &name).with_context(|| self.shown(&name))?;
             let is_open = self.watcher.probe_for_cut(self.root, &name, &found, change);
             let others = self.outdated_links(&name, &found, accounts)?;
             due.extend(others.into_iter().map(|name| (name, ContentChange::Metadata)));

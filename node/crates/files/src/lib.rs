@@ -14,7 +14,7 @@
 //! | `browse` | from the database to a client of the node |
 //! | `table`, `chunks`, `legacy` | the database: its names, its content, and format 1 |
 //! | `version`, `index` | what is replicated of a file, and what this machine knows to be in the database |
-//! | `root`, `tree`, `attributes`, `acl`, `rules` | a directory, safe access to it, and what is skipped |
+//! | `root`, `tree`, `attributes`, `acl`, `rules`, `ignored` | a directory, safe access to it, and what is skipped |
 //! | `imports`, `first_sync` | at a start: which machine imports the files, and which of them may become databases |
 //! | `progress` | tells slow work from stalled work |
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
@@ -30,6 +30,7 @@ mod cut;
 pub mod extract;
 mod file_system;
 mod first_sync;
+mod ignored;
 pub mod imports;
 mod index;
 mod legacy;

@@ -21,6 +21,7 @@
 
 use super::attributes::Accounts;
 use super::chunks::DamagedContent;
+use super::ignored;
 use super::index::Indexed;
 use super::legacy;
 use super::progress::WorkProgress;
@@ -316,6 +317,7 @@ impl<'a> Restore<'a> {
                 return Ok(self.leave(name, wanted));
             }
             Found::Missing => return Ok(self.vacate(name)),
+            Found::Skipped(Skip::Ignored) => return Ok(self.clear_ignored(name, wanted)),
             Found::Skipped(skip) if self.keeps_changes || wanted.is_none() || skip >= Skip::Ignored => {
                 return Ok(self.leave(name, wanted));
             }
@@ -375,6 +377,15 @@ impl<'a> Restore<'a> {
         Ok(self.vacate(name))
     }
 
+    fn clear_ignored(&self, name: &Path, wanted: Option<&StoredFile>) -> Remaining {
+        match wanted {
+            Some(file) if ignored::is_lacking(self.root, name, file) => return self.vacate(name),
+            Some(_) => {}
+            None => ignored::remove_if_empty(self.root, name),
+        }
+        self.leave(name, wanted)
+    }
+
     /// Whether a file that was never replicated is to be stored, rather than set aside.
     fn is_newer(&self, name: &Path, local: &LocalFile, wanted: Option<&StoredFile>) -> anyhow::Result<bool> {
         Ok(self.keeps_changes
@@ -432,6 +443,11 @@ impl<'a> Restore<'a> {
             Remaining::Nothing => return Ok(()),
             Remaining::Update => root.index.get(name).map_or(Ok(()), |old| self.reuse(name, &old.file))?,
             Remaining::Write => {}
+        }
+        if ignored::keeps_directory(root, name) {
+            ignored::create(root, name, file, &mut self.accounts)?;
+            root.index.set(name, Some(Indexed::unmatched(file.clone())));
+            return Ok(());
         }
         let entry = root.tree.entry(name)?;
         if file.attributes.is_dir() {

@@ -6,6 +6,7 @@
 use super::blocks;
 use super::chunks::FileExtent;
 use super::first_sync::FirstSync;
+use super::ignored;
 use super::index::Index;
 use super::legacy;
 use super::progress::WorkProgress;
@@ -75,6 +76,10 @@ pub(super) struct LocalFile {
 }
 
 impl LocalFile {
+    pub(super) fn directory(handle: File) -> io::Result<LocalFile> {
+        Ok(LocalFile { metadata: handle.metadata()?, handle, target: None })
+    }
+
     pub(super) fn is_database_link(&self) -> bool {
         self.target.as_ref().is_some_and(|target| target.starts_with(DATABASE_PREFIX))
     }
@@ -368,6 +373,10 @@ impl Root {
                     let metadata = entry.metadata().ok();
                     directories.extend(metadata.as_ref().is_some_and(Metadata::is_dir).then(|| name.clone()));
                     visit(name, Some(entry.path().as_path()).zip(metadata.as_ref()))?;
+                } else if entry.file_type().is_ok_and(|kind| kind.is_dir())
+                    && ignored::keeps_directory(self, &name)
+                {
+                    visit(name, None)?;
                 }
             }
         }

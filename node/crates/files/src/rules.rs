@@ -184,6 +184,13 @@ impl Rules {
         (is_excluded && !self.included.matches_pattern(root, &path)).then_some(Skip::LockFile)
     }
 
+    /// Whether an excluded name is stored if it is a directory. A lock may be a directory, whose mere existence counts.
+    pub(super) fn ignores_only_content(&self, root: &Path, name: &Path) -> bool {
+        self.exclusion(root, name) == Some(Skip::Ignored)
+            && !name.ends_with("__pycache__")
+            && !is_lock_file(name)
+    }
+
     /// Like [`Rules::exclusion`], for a name that was found or has changed. Updates [`Rules::excluded`].
     pub(super) fn record_exclusion(&self, root: &Path, name: &Path) -> Option<Skip> {
         let skip = self.exclusion(root, name);

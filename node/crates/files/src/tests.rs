@@ -3,6 +3,7 @@
 mod access;
 #[path = "../../../../tests/golden/golden.rs"]
 mod golden;
+mod ignored;
 mod open;
 
 use super::acl;

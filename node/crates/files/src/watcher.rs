@@ -9,6 +9,7 @@
 
 use super::attributes::Accounts;
 use super::file_system::FileSystem;
+use super::ignored;
 use super::index::at_and_below;
 use super::open::OpenFiles;
 use super::progress::WorkProgress;
@@ -294,6 +295,9 @@ impl Watcher {
         // An event without a name is about the directory itself.
         let name = name.map_or_else(|| parent.clone(), |leaf| parent.join(leaf));
         if root.rules.record_exclusion(&root.path, &name).is_some() {
+            if mask.contains(Event::IN_ISDIR) && ignored::keeps_directory(root, &name) {
+                self.mark(name, ContentChange::Metadata);
+            }
             return;
         }
         if mask.contains(Event::IN_OPEN) {

@@ -23,6 +23,13 @@ pub fn anchored(pattern: &str) -> std::io::Result<String> {
     }
 }
 
+/// The directory that a pattern names, if it is anchored, ends in `/`, and has no wildcards.
+pub fn named_directory(pattern: &str) -> Option<&Path> {
+    let path = Path::new(pattern);
+    let is_anchored = path.is_absolute() || path.starts_with(".");
+    (is_anchored && pattern.ends_with('/') && Pattern::escape(pattern) == pattern).then_some(path)
+}
+
 impl Ignored {
     /// Parses the values of `--ignore`.
     pub fn new(patterns: &[String]) -> anyhow::Result<Ignored> {
@@ -62,6 +69,16 @@ impl Ignored {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_plain_path_with_a_slash_names_a_directory() {
+        for pattern in ["./log/", "/var/log/shop/"] {
+            assert_eq!(named_directory(pattern), Some(Path::new(pattern)));
+        }
+        for pattern in ["./log", "log/", ".log/", "./*/log/"] {
+            assert_eq!(named_directory(pattern), None, "{pattern}");
+        }
+    }
 
     #[test]
     fn patterns_cover_names_at_any_depth_unless_they_are_anchored() {

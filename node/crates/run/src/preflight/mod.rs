@@ -17,7 +17,7 @@ use crate::process::{hooks, program};
 use anyhow::{Context as _, bail};
 use quire_node_engine::config::Config;
 use quire_node_engine::db::sql;
-use quire_node_local::{note, procfs};
+use quire_node_local::{ignore, note, procfs};
 use quire_node_util::files::may_exist;
 use std::ffi::OsStr;
 use std::fs::File;
@@ -110,12 +110,20 @@ pub(crate) fn create_directories(args: &RunConfig, config: &Config) -> anyhow::R
     for directory in args.files.iter().chain(&args.dir).map(|it| it.as_path()).chain(parents) {
         std::fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
     }
+    for directory in args.ignore.iter().filter_map(|pattern| ignore::named_directory(pattern)) {
+        // In a replicated directory, it and its parents come from the machine that runs the app.
+        if !args.files.iter().any(|files| resolve(directory).starts_with(resolve(files)))
+            && let Err(error) = std::fs::create_dir_all(directory)
+        {
+            note!("warning: can't create the ignored directory {}: {error}", directory.display());
+        }
+    }
     data_dir::create_parents(config)
 }
 
 fn check_flags(args: &RunConfig, mistakes: &mut Mistakes) {
     mistakes.check(args.check());
-    mistakes.check(quire_node_local::ignore::Ignored::new(&args.ignore));
+    mistakes.check(ignore::Ignored::new(&args.ignore));
     if args.name.is_some() && args.db.len() > 1 {
         mistakes.add("--name can't be used with more than one --db".into());
     }
