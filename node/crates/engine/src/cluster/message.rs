@@ -7,7 +7,7 @@
 use crate::node::names::Profile;
 use crate::node::time_series::Counters;
 use bytes::Bytes;
-use quire_node_apps::data::PathNames;
+use quire_node_apps::data::{FileCounts, PathNames};
 use quire_node_apps::record::{AppDeclaration, OwnListeners};
 use quire_node_apps::revert::RevertStep;
 use quire_node_apps::{NodeApps, Placement};
@@ -246,6 +246,8 @@ pub enum AppRequest {
     Started(PathNames),
     /// Records where the app listens itself on the sender, which has the claim; returns the index to wait for.
     Listens(OwnListeners),
+    /// Records how many files the sender has in unreplicated directories; returns the index to wait for.
+    HasFiles(FileCounts),
     /// Returns [`PeerResponse::Placement`].
     Locate {
         /// A claim of the sender to release first.
@@ -446,6 +448,7 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
+            PeerRequest::App { request: AppRequest::HasFiles(_), .. } => 9,
             PeerRequest::App { request: AppRequest::Listens(_), .. } | PeerRequest::ArchiveKey => 8,
             // An earlier leader would store the setting without checking the members' keys.
             PeerRequest::Configure(change) if change.archive().is_some_and(is_encrypted) => 8,
