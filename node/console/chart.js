@@ -4,7 +4,12 @@
 
 import { dot, fill, h, svg } from './dom.js';
 
-/** `values` has one per step, null where nothing was measured. @typedef {{ label: string, values: (number | null)[] }} Series */
+/**
+ * @typedef {object} Series
+ * @property {string} label
+ * @property {(number | null)[]} values one per step, null where nothing was measured
+ * @property {number} [colour] by default, its position in the chart
+ */
 
 /**
  * What all charts share.
@@ -20,6 +25,12 @@ import { dot, fill, h, svg } from './dom.js';
 const COLOURS = 6;
 /** How many characters fit across a plot on a phone. */
 const NARROWEST = 42;
+
+/**
+ * @param {Series} series
+ * @param {number} position
+ */
+const colourOf = ({ colour }, position) => `series-${(colour ?? position) % COLOURS}`;
 
 export class Chart {
   /**
@@ -93,7 +104,7 @@ export class Chart {
     const lines = svg(
       'svg',
       { viewBox: `0 ${-top} ${axis.length - 1} ${top}`, preserveAspectRatio: 'none', 'stroke-width': axis.length > 400 ? 1 : 1.6 },
-      ...this.series.map(({ values }, n) => svg('path', { class: `line series-${n % COLOURS}`, d: path(values) })),
+      ...this.series.map((one, n) => svg('path', { class: `line ${colourOf(one, n)}`, d: path(one.values) })),
     );
     const note = svg('text', { class: 'time', x: '50%', y: '35%' }, greatest < 0 ? empty : '');
     fill(this.plot, svg('svg', { 'aria-hidden': 'true' }, ...levels, ...times, lines, ...leaders, note, this.cursor));
@@ -110,7 +121,7 @@ export class Chart {
     const { start, step, length, leaders } = this.axis;
     const shown = at ?? length - 1;
     const x = this.x(shown);
-    const points = this.series.map(({ label, values }, n) => ({ label, value: values[shown] ?? null, colour: `series-${n % COLOURS}` }));
+    const points = this.series.map((one, n) => ({ label: one.label, value: one.values[shown] ?? null, colour: colourOf(one, n) }));
     const entry = (/** @type {typeof points[0]} */ { label, value, colour }) =>
       h('li', {}, dot(colour), label, h('b', {}, value === null ? '–' : this.format(value)));
     fill(this.legend, ...points.map(entry));

@@ -572,6 +572,16 @@ async function plots({ browser }) {
   await plot.press('ArrowRight');
   await shows(page, '.chart figcaption', `12:45 · new leader ${MARKUP}`);
   assert.equal(await page.locator('.leader-change').count(), 4);
+  // A status class gets a line once it occurs.
+  const zeros = [0, 0, null, 0, 0];
+  history.responses_per_second = { '2xx': [5, 7, null, 0, 6], '3xx': zeros, '4xx': zeros, '5xx': zeros, none: [0, 0.2, null, 0, 0] };
+  history.response_p50_ms = [3, 4, null, null, 3];
+  history.response_p99_ms = [9, 5200, null, null, 9];
+  await page.reload();
+  await shows(page, '.chart', 'App responses per second');
+  await plot.hover({ position: { x: width / 4, y: 40 } });
+  assert.deepEqual((await legends()).slice(0, 3), ['2xx75xx0no response0.2', 'p504 msp995.2 s', 'all nodes20']);
+  await suits(page, 'the plots of responses');
   // A verdict that the node no longer gives is not shown.
   await shows(page, '.health', 'Healthy');
   await page.route('**/nodes?*', (route) => route.fulfill({ status: 503 }));

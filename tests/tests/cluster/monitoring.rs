@@ -218,9 +218,12 @@ fn free_space_is_in_the_metrics_and_the_report() {
 fn each_alert_has_its_metrics_and_a_runbook() {
     let test = TestCluster::start(2, &["--witness"]);
     write(&test, "main", 1);
-    let _app = Standby::start(test.node(1), &[], &["sleep", "600"]);
+    let (listen, app_addr) = test.cluster.unused_ports().unwrap();
+    let _app =
+        Standby::start(test.node(1), &["--listen", &listen, "--app-addr", &app_addr], &["sleep", "600"]);
     let scrape = || get(&test.node(1).http, "/metrics").body;
     test.wait("the app's metrics", || scrape().contains("\nquire_app_running{"));
+    test.wait("the proxy's metrics", || scrape().contains("\nquire_proxy_responses_total{"));
     test.wait("the disk's metrics", || scrape().contains("\nquire_disk_free_bytes "));
     let metrics = scrape();
     let read = |name| std::fs::read_to_string(quire_tests::package_file(name)).unwrap();

@@ -23,6 +23,7 @@ pub mod record;
 pub mod release;
 mod released;
 mod report;
+pub mod responses;
 pub mod revert;
 mod startup;
 mod status;

@@ -9,6 +9,7 @@
 
 use crate::AppPhase;
 use crate::data::{OtherImports, PathNames, PendingImport};
+use crate::responses::ResponseCounts;
 use crate::startup::AppStartup;
 use crate::status::AppFault;
 use quire_node_core::faults::FaultCause;
@@ -103,6 +104,9 @@ pub struct RunReport {
     pub failures: u64,
     /// The last claim whose app has ended. A node that was restarted can release it only by this number.
     pub ended_claim: Option<u64>,
+    /// With `--listen`: the responses since the runner's previous report. The node adds them up, and doesn't pass them on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub responses: Option<Box<ResponseCounts>>,
     /// Set in the runner's last report.
     pub ending: Option<Ending>,
     /// Set if this isn't a report, but asks whether a runner with this name may start.

@@ -596,6 +596,7 @@ fn golden_request_for_counters() {
         leads: Some(2),
         lag_ms: vec![(3, 900)],
         archive_lag_ms: None,
+        responses: None,
     };
     let dialogue = (PeerRequest::Counters, PeerResponse::Counters(counters));
     let kept = golden("peers-5-counters.json", &serde_json::to_vec(&dialogue).unwrap());

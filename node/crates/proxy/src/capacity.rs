@@ -3,6 +3,7 @@
 use super::hop::{self, Caller};
 use super::reply::{self, AT_LIMIT};
 use super::socket::CONNECT_TIMEOUT;
+use super::timer::ResponseTimer;
 use quire_node_core::faults::FaultCause;
 use quire_node_local::faults::{self, STALL_TIME};
 use quire_node_util::limits::leaves_descriptors;
@@ -46,17 +47,24 @@ impl ProxyCapacity {
     }
 
     /// Responds with 503. If too many clients are being refused, it doesn't wait for the request.
-    pub(super) fn refuse(&self, mut client: TcpStream) -> io::Result<()> {
+    pub(super) fn refuse(&self, mut client: TcpStream, mut timer: ResponseTimer) -> io::Result<()> {
         let Ok(permit) = self.refusals.clone().try_acquire_owned() else {
             let mut client = client.into_std()?;
-            let _ = client.read(&mut [0; 8 << 10]);
+            let mut request = [0; 8 << 10];
+            let length = client.read(&mut request).unwrap_or(0);
+            if !hop::is_preamble(&request[..length]) {
+                timer.finish(Some(AT_LIMIT.status));
+            }
             return client.write_all(&AT_LIMIT.encode());
         };
         tokio::spawn(async move {
             let _permit = permit;
-            if let Ok(Ok(Some(Caller::Standby))) = timeout(CONNECT_TIMEOUT, hop::identify(&mut client)).await
-            {
-                timeout(CONNECT_TIMEOUT, hop::challenge(&mut client, &[])).await??;
+            match timeout(CONNECT_TIMEOUT, hop::identify(&mut client)).await {
+                Ok(Ok(Some(Caller::Standby))) => {
+                    timeout(CONNECT_TIMEOUT, hop::challenge(&mut client, &[])).await??;
+                }
+                Ok(Ok(Some(Caller::Client))) => timer.finish(Some(AT_LIMIT.status)),
+                _ => {}
             }
             reply::close(client, Some(AT_LIMIT)).await
         });

@@ -125,9 +125,14 @@ pub(super) async fn open(
     Ok(stream)
 }
 
+/// Whether a connection that begins with these bytes claims to be a standby's.
+pub(super) fn is_preamble(start: &[u8]) -> bool {
+    start.first() == PREAMBLE_1.first()
+}
+
 /// Waits for a connection's first byte, and consumes its preamble if it has one. `None` if that is no known preamble.
 pub(super) async fn identify(stream: &mut TcpStream) -> io::Result<Option<Caller>> {
-    if peek(stream).await? != PREAMBLE_1[0] {
+    if !is_preamble(&[peek(stream).await?]) {
         return Ok(Some(Caller::Client));
     }
     let mut preamble = [0; PREAMBLE_1.len()];

@@ -7,6 +7,7 @@
 
 use super::budget::{HeadBudget, HeadReservation};
 use super::headers::{ClientHeaders, has_name, list, offers_upgrade, write_header};
+use super::timer::ResponseTimer;
 use httparse::{EMPTY_HEADER, Header, ParserConfig, Status};
 use std::mem::{MaybeUninit, take};
 use tokio::time::Instant;
@@ -89,6 +90,7 @@ pub(super) struct HttpTracker {
     pub traffic: Traffic,
     /// Whether the next response should be the last.
     pub is_draining: bool,
+    pub timer: ResponseTimer,
 }
 
 impl HttpTracker {
@@ -103,12 +105,14 @@ impl HttpTracker {
             responded_at: Instant::now(),
             traffic: Traffic::Requests,
             is_draining: false,
+            timer: ResponseTimer::default(),
         }
     }
 
     /// Passes all further bytes on unchanged.
     pub(super) fn tunnel(&mut self, traffic: Traffic) {
         (self.expected, self.traffic) = ([Expected::UntilClose; 2], traffic);
+        self.timer.cancel();
     }
 
     pub(super) fn rewrites(&self) -> bool {
@@ -317,6 +321,7 @@ impl HttpTracker {
         let closes = self.rewrites()
             && (has_option(head.headers, "close") || version == 0 && !has_option(head.headers, "keep-alive"));
         self.request = Some(OpenRequest { is_head, offers_upgrade, closes, has_response: false });
+        self.timer.record_request();
         self.expected[HttpSide::Client as usize] = body;
         Ok(length)
     }
@@ -333,6 +338,7 @@ impl HttpTracker {
         let (Status::Complete(length), Some(status)) = (parsed, head.code) else { return Ok(0) };
         let body = match status {
             101 if request.offers_upgrade => {
+                self.timer.record_status(status);
                 self.tunnel(Traffic::Stream);
                 return Ok(length);
             }
@@ -343,6 +349,7 @@ impl HttpTracker {
             _ => body_of(head.headers)?.unwrap_or(Expected::UntilClose),
         };
         self.request = Some(OpenRequest { has_response: true, ..request });
+        self.timer.record_status(status);
         self.expected[HttpSide::App as usize] = body;
         let is_stream = head
             .headers

@@ -19,6 +19,7 @@ pub mod listener;
 mod relay;
 mod reply;
 mod socket;
+pub mod timer;
 
 use anyhow::{Context as _, bail};
 use budget::HeadBudget;
@@ -44,6 +45,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
+use timer::{ResponseTimer, SharedCounts};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::sync::{Notify, watch};
@@ -109,6 +111,8 @@ pub struct ProxyConfig {
     pub descriptors: usize,
     /// These check each connection to the app.
     pub guards: Arc<[ListenerGuard]>,
+    /// Where the responses to the clients of `--listen` are counted.
+    pub responses: SharedCounts,
 }
 
 /// Listens for connections to the app.
@@ -261,7 +265,7 @@ impl Target {
                     drop(permit);
                 });
             }
-            None if port.forward.is_none() => _ = self.capacity.refuse(client),
+            None if port.forward.is_none() => _ = self.capacity.refuse(client, self.timer(&port)),
             None => {}
         };
         let accept = async {
@@ -314,6 +318,7 @@ impl Target {
             client.write_u8(0).await?;
         }
         let Some(app) = &port.app else { return Ok(()) };
+        let mut timer = if caller == Caller::Client { self.timer(port) } else { ResponseTimer::default() };
         let awaits_handshake = matches!(caller, Caller::Standby | Caller::Forwarding(_));
         let next = tokio::select! {
             biased;
@@ -335,12 +340,17 @@ impl Target {
             Err(reply) => {
                 let is_http = port.forward.is_none()
                     && timeout(CONNECT_TIMEOUT, peek(&client)).await??.is_ascii_uppercase();
-                return if is_http { reply::close(client, Some(reply)).await } else { Ok(()) };
+                if !is_http {
+                    return Ok(());
+                }
+                timer.finish(Some(reply.status));
+                return reply::close(client, Some(reply)).await;
             }
         };
         let mode = if port.forward.is_some() { ClientAddress::None } else { self.config.mode };
         let rewriter = || ClientHeaders { peer: endpoints.source.ip(), trusted: self.config.trusted.clone() };
         let mut http = HttpTracker::new((mode == ClientAddress::Headers).then(rewriter), &self.heads);
+        http.timer = timer;
         if port.forward.is_some() {
             http.tunnel(Traffic::Opaque);
         }
@@ -359,6 +369,14 @@ impl Target {
                 let moved = self.wait_moved(&location);
                 relay(None, None).run((client, upstream), self.drain.wait_closed(), moved).await
             }
+        }
+    }
+
+    /// For a client that has connected to this port. Only `--listen` has responses.
+    fn timer(&self, port: &Port) -> ResponseTimer {
+        match port.app.is_some() && port.forward.is_none() {
+            true => ResponseTimer::new(self.config.responses.clone()),
+            false => ResponseTimer::default(),
         }
     }
 

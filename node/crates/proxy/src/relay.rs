@@ -119,6 +119,9 @@ impl ProxyRelay {
                 Some(reply::BAD_REQUEST)
             }
         };
+        if let Some(reply) = reply {
+            lock(&self.http).timer.finish(Some(reply.status));
+        }
         drop((upstream, self));
         reply::close(client, reply).await
     }
@@ -214,13 +217,14 @@ impl ProxyRelay {
                 return Ok(RelayEnd::UpstreamFailed(None));
             }
             client.write_all(&output).await?;
+            let mut http = lock(&self.http);
+            http.timer.record_sent();
             match fed {
                 Ok(Some(Ok(()))) => {}
                 Ok(Some(Err(_))) => return Ok(RelayEnd::UpstreamFailed(Some(reply::BAD_RESPONSE))),
                 Ok(None) if !self.was_reset.load(Relaxed) => break,
                 Ok(None) | Err(_) => return Ok(RelayEnd::UpstreamFailed(None)),
             }
-            let mut http = lock(&self.http);
             if http.is_pipelined() {
                 self.responded.notify_one();
             }

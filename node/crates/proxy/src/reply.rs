@@ -12,28 +12,38 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long it may pause meanwhile.
 const LINGER_IDLE_TIME: Duration = Duration::from_secs(2);
 
-/// A status with any further headers, and a body.
+/// A response of the proxy itself.
 #[derive(Clone, Copy)]
-pub(super) struct ProxyReply(&'static str, &'static str);
+pub(super) struct ProxyReply {
+    pub status: u16,
+    /// The reason phrase, with any further headers.
+    reason: &'static str,
+    body: &'static str,
+}
 
-const UNAVAILABLE: &str = "503 Service Unavailable\r\nRetry-After: 1";
-pub(super) const NO_APP: ProxyReply = ProxyReply(UNAVAILABLE, "the app runs on no node at present");
-pub(super) const AT_LIMIT: ProxyReply = ProxyReply(UNAVAILABLE, "the proxy has too many connections");
+const UNAVAILABLE: &str = "Service Unavailable\r\nRetry-After: 1";
+pub(super) const NO_APP: ProxyReply = ProxyReply::new(503, UNAVAILABLE, "the app runs on no node at present");
+pub(super) const AT_LIMIT: ProxyReply =
+    ProxyReply::new(503, UNAVAILABLE, "the proxy has too many connections");
 pub(super) const OVER_BUDGET: ProxyReply =
-    ProxyReply(UNAVAILABLE, "the proxy has too many unfinished requests with large headers");
+    ProxyReply::new(503, UNAVAILABLE, "the proxy has too many unfinished requests with large headers");
 pub(super) const BAD_REQUEST: ProxyReply =
-    ProxyReply("400 Bad Request", "this port accepts only valid HTTP/1, without TLS or CONNECT");
+    ProxyReply::new(400, "Bad Request", "this port accepts only valid HTTP/1, without TLS or CONNECT");
 pub(super) const TOO_LARGE: ProxyReply =
-    ProxyReply("431 Request Header Fields Too Large", "the headers are too large");
+    ProxyReply::new(431, "Request Header Fields Too Large", "the headers are too large");
 pub(super) const BAD_RESPONSE: ProxyReply =
-    ProxyReply("502 Bad Gateway", "the app's response isn't valid HTTP/1");
+    ProxyReply::new(502, "Bad Gateway", "the app's response isn't valid HTTP/1");
 pub(super) const STOPPED: ProxyReply =
-    ProxyReply("502 Bad Gateway", "the proxy was stopped before the app responded");
+    ProxyReply::new(502, "Bad Gateway", "the proxy was stopped before the app responded");
 
 impl ProxyReply {
+    const fn new(status: u16, reason: &'static str, body: &'static str) -> ProxyReply {
+        ProxyReply { status, reason, body }
+    }
+
     pub(super) fn encode(self) -> Vec<u8> {
-        let (ProxyReply(status, body), length) = (self, self.1.len());
-        format!("HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}")
+        let (ProxyReply { status, reason, body }, length) = (self, self.body.len());
+        format!("HTTP/1.1 {status} {reason}\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}")
             .into_bytes()
     }
 }

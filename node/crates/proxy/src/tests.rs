@@ -1,3 +1,5 @@
+mod responses;
+
 use super::hop::{Nonce, PREAMBLE_2};
 use super::*;
 use quire_raft::rng::{Rng, seed};
@@ -71,6 +73,7 @@ fn config(app: String, mode: ClientAddress) -> ProxyConfig {
         hold_time: MOVE_TIMEOUT,
         descriptors: 1024,
         guards: Arc::new([]),
+        responses: Arc::default(),
     }
 }
 

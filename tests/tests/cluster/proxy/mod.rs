@@ -176,6 +176,42 @@ fn a_proxy_raises_only_its_own_descriptor_limit_and_refuses_clients_beyond_it() 
     site.exchange(9002, "", EMPTY);
 }
 
+#[test]
+fn responses_are_in_the_metrics_of_the_clients_machine_and_in_the_history_of_all() {
+    let mut site = Proxies::start([&programs().quire; 2], &["--health", "/up"], false);
+    let wait_metric = |site: &Proxies, node, sample: &str| {
+        let scrape = || http::get(&site.test.node(node).http, "/metrics").body;
+        let line = format!("\nquire_proxy_{sample}\n");
+        wait(sample, || scrape().contains(&line)).unwrap_or_else(|_| panic!("{sample}: {}", scrape()));
+    };
+    wait_metric(&site, 2, r#"responses_total{app="web",class="5xx"} 0"#);
+    for port in [9001, 9002, 9002] {
+        site.exchange(port, "", EMPTY);
+    }
+    let client = site.send(9002, "");
+    let (mut app, _) = (0..60).find_map(|_| site.next_request()).unwrap();
+    app.write_all(b"HTTP/1.1 500 Error\r\nContent-Length: 0\r\n\r\n").unwrap();
+    read_until(&client, "\r\n\r\n").unwrap();
+    wait_metric(&site, 2, r#"responses_total{app="web",class="5xx"} 1"#);
+    wait_metric(&site, 2, r#"responses_total{app="web",class="2xx"} 2"#);
+    wait_metric(&site, 2, r#"response_seconds_bucket{app="web",le="+Inf"} 3"#);
+    wait_metric(&site, 1, r#"response_seconds_count{app="web"} 1"#);
+
+    let mut sent = 3;
+    site.test.wait("the other machine's responses in the history", || {
+        site.exchange(9002, "", EMPTY);
+        sent += 1;
+        let history = http::get(&site.test.node(1).http, "/metrics/history?range=1m").json();
+        [&history["responses_per_second"]["2xx"], &history["response_p99_ms"]]
+            .iter()
+            .all(|series| series.as_array().into_iter().flatten().any(|value| value.as_f64() > Some(0.0)))
+    });
+    // The last report has the rest, and the counters outlast the runner.
+    kill(site.commands[1].pid(), Signal::SIGTERM).unwrap();
+    site.commands[1].child.wait().unwrap();
+    wait_metric(&site, 2, &format!(r#"response_seconds_count{{app="web"}} {sent}"#));
+}
+
 for_each_release!(with files: proxies_of_two_versions_forward_to_each_other);
 
 fn proxies_of_two_versions_forward_to_each_other(old: &Programs) {

@@ -53,6 +53,9 @@ pub(super) fn counters(node: &Node) -> Counters {
         leads: node.leadership().leading().ok(),
         ..Counters::default()
     };
+    for responses in node.proxy_responses().values() {
+        counters.responses.get_or_insert_default().add(responses);
+    }
     if counters.leads.is_some() {
         let replication = node.raft_status().replication.into_iter();
         let lag = |(id, at)| (id, lock(&node.log_times).lag(at, clock::now()).as_millis() as u64);

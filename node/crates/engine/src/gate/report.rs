@@ -49,7 +49,7 @@ impl Session {
     }
 }
 
-async fn respond(node: &Arc<Node>, session: SessionId, report: RunReport) -> NodeSummary {
+async fn respond(node: &Arc<Node>, session: SessionId, mut report: RunReport) -> NodeSummary {
     if let Some(check) = &report.name_check {
         return NodeSummary { conflict: apps::find_conflict(node, &report, check).await, ..summary(node) };
     }
@@ -69,6 +69,9 @@ async fn respond(node: &Arc<Node>, session: SessionId, report: RunReport) -> Nod
             witness: pair_status(node).await,
             ..summary(node)
         };
+    }
+    if let Some(responses) = report.responses.take() {
+        node.apps.add_responses(&report.app, &responses);
     }
     let has_replaced = node.apps.set_runner(session, report.clone());
     let has_departed = report.ending.is_some() && node.apps.depart(session);

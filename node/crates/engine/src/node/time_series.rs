@@ -1,9 +1,10 @@
-//! The cluster's commits, latency and lag over the last 24 hours, in bounded memory and without I/O.
+//! The cluster's commits, latency and lag, and its apps' responses, over the last 24 hours, in bounded memory and without I/O.
 //!
 //! A sample is the difference between two consecutive polls of the members' [`Counters`]. Each tier sums the samples up
 //! in steps of its own. Whatever was not measured is absent, never zero. Times are durations on a monotonic clock, so
 //! that a step of the wall clock neither reorders nor drops samples.
 
+use quire_node_apps::responses::{RESPONSE_BOUNDS, RESPONSE_CLASSES, ResponseCounts};
 use quire_raft::{Latencies, NodeId};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -31,6 +32,9 @@ pub struct Counters {
     pub(crate) leads: Option<u64>,
     pub(crate) lag_ms: Vec<(NodeId, u64)>,
     pub(crate) archive_lag_ms: Option<u64>,
+    /// Those of all its apps; `None` if none has had `--listen`. Nodes up to 0.6.0 don't send this key, and ignore it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) responses: Option<Box<ResponseCounts>>,
 }
 
 /// What was measured during one step of a tier.
@@ -46,6 +50,17 @@ struct Sample {
     archive_lag_ms: Option<u64>,
     /// The last node that became the leader.
     elected: Option<NodeId>,
+    responses: ResponseSample,
+}
+
+/// The responses of all apps during one step. It takes half the memory of [`ResponseCounts`].
+#[derive(Debug, Default)]
+struct ResponseSample {
+    /// For how long they were counted.
+    millis: u32,
+    classes: [u32; RESPONSE_CLASSES.len()],
+    /// See [`ResponseCounts::cumulative`].
+    latencies: [u32; RESPONSE_BOUNDS.len()],
 }
 
 /// The samples of one node.
@@ -71,6 +86,10 @@ pub struct Plots {
     latency_p99_ms: Vec<Option<f32>>,
     lag_ms: BTreeMap<NodeId, Vec<Option<u64>>>,
     archive_lag_ms: Vec<Option<u64>>,
+    /// By status class. Empty if no response was measured.
+    responses_per_second: BTreeMap<&'static str, Vec<Option<f32>>>,
+    response_p50_ms: Vec<Option<f32>>,
+    response_p99_ms: Vec<Option<f32>>,
     /// The new leader, by the position of the step.
     leader_changes: BTreeMap<usize, NodeId>,
     names: BTreeMap<NodeId, String>,
@@ -91,7 +110,8 @@ impl TimeSeries {
     ) {
         let elected = leader.filter(|(term, _)| self.term.replace(*term).is_some_and(|last| last != *term));
         // After a pause of this process, it is unknown when the counters rose.
-        let is_consecutive = now.saturating_sub(self.previous.0) < 2 * SAMPLE_INTERVAL;
+        let interval = now.saturating_sub(self.previous.0);
+        let is_consecutive = interval < 2 * SAMPLE_INTERVAL;
         let before = |id: &NodeId, after: &Counters| {
             self.previous.1.get(id).filter(|before| is_consecutive && before.incarnation == after.incarnation)
         };
@@ -104,7 +124,12 @@ impl TimeSeries {
             ))
         });
         let mut latencies = vec![0; self.bounds.len()];
+        let mut responses: Option<ResponseCounts> = None;
         for (before, after) in members.iter().filter_map(|(id, after)| Some((before(id, after)?, after))) {
+            if let Some(counts) = &after.responses {
+                let earlier = before.responses.clone().unwrap_or_default();
+                responses.get_or_insert_default().add(&counts.since(&earlier));
+            }
             // Histograms with other bounds, of another version, can't be added.
             if after.latencies.iter().map(|(bound, _)| bound).eq(&self.bounds) {
                 let counts = before.latencies.iter().zip(&after.latencies);
@@ -125,6 +150,9 @@ impl TimeSeries {
             let (count, millis) = commits.unwrap_or_default();
             sample.commits = (sample.commits.0 + count, sample.commits.1 + millis);
             sample.latencies.iter_mut().zip(&latencies).for_each(|(sum, count)| *sum += count);
+            if let Some(counts) = &responses {
+                sample.responses.add(counts, interval);
+            }
             sample.elected = elected.map(|(_, id)| id).or(sample.elected);
             leading.into_iter().for_each(|(_, counters)| sample.add_lag(counters));
         }
@@ -151,6 +179,8 @@ impl TimeSeries {
             latency_p50_ms: vec![None; length],
             latency_p99_ms: vec![None; length],
             archive_lag_ms: vec![None; length],
+            response_p50_ms: vec![None; length],
+            response_p99_ms: vec![None; length],
             ..Plots::default()
         };
         for sample in &self.tiers[tier] {
@@ -162,6 +192,14 @@ impl TimeSeries {
             plots.archive_lag_ms[at] = sample.archive_lag_ms;
             for &(id, lag) in &sample.lag_ms {
                 plots.lag_ms.entry(id).or_insert_with(|| vec![None; length])[at] = Some(lag);
+            }
+            if let ResponseSample { millis: millis @ 1.., classes, latencies } = sample.responses {
+                for (class, count) in RESPONSE_CLASSES.into_iter().zip(classes) {
+                    let rates = plots.responses_per_second.entry(class).or_insert_with(|| vec![None; length]);
+                    rates[at] = Some(count as f32 * 1000.0 / millis as f32);
+                }
+                plots.response_p50_ms[at] = quantile_ms(0.5, &RESPONSE_BOUNDS, &latencies.map(u64::from));
+                plots.response_p99_ms[at] = quantile_ms(0.99, &RESPONSE_BOUNDS, &latencies.map(u64::from));
             }
             plots.leader_changes.extend(sample.elected.map(|id| (at, id)));
         }
@@ -181,6 +219,16 @@ impl Sample {
         self.lag_ms.sort_by_key(|&(_, lag)| Reverse(lag));
         self.lag_ms.truncate(MAX_LAGS);
         self.lag_ms.shrink_to_fit();
+    }
+}
+
+impl ResponseSample {
+    fn add(&mut self, counts: &ResponseCounts, interval: Duration) {
+        self.millis += interval.as_millis() as u32;
+        let sums = self.classes.iter_mut().chain(&mut self.latencies);
+        for (sum, count) in sums.zip(counts.classes.into_iter().chain(counts.cumulative())) {
+            *sum = sum.saturating_add(u32::try_from(count).unwrap_or(u32::MAX));
+        }
     }
 }
 
@@ -254,6 +302,29 @@ mod tests {
         let plots = plots(&series, 146, 45);
         assert_eq!(plots.commits_per_second, [None, None, None, None, None, None, None, Some(1.0), None]);
         assert_eq!(plots.lag_ms[&2][..5], [Some(100), None, Some(110), None, Some(120)]);
+    }
+
+    #[test]
+    fn the_responses_of_all_members_add_up() {
+        let mut series = TimeSeries { bounds: BOUNDS.into(), ..TimeSeries::default() };
+        let member = |incarnation, status, count, millis| {
+            let mut counts = ResponseCounts::default();
+            (0..count).for_each(|_| counts.record(Some(status), Duration::from_millis(millis)));
+            Counters { incarnation, responses: Some(counts.into()), ..Counters::default() }
+        };
+        record(&mut series, 0, [Counters::default(), Counters::default()]);
+        record(&mut series, 5, [Counters::default(), Counters::default()]);
+        assert!(plots(&series, 5, 10).responses_per_second.is_empty(), "no app has a proxy");
+        record(&mut series, 10, [member(0, 200, 50, 1), member(0, 503, 50, 40)]);
+        // The second member has restarted.
+        record(&mut series, 15, [member(0, 200, 50, 1), member(1, 503, 70, 40)]);
+        let fine = plots(&series, 15, 15);
+        assert_eq!(fine.responses_per_second["2xx"], [None, Some(10.0), Some(0.0)]);
+        assert_eq!(fine.responses_per_second["5xx"], [None, Some(10.0), Some(0.0)]);
+        assert_eq!(fine.responses_per_second["4xx"], [None, Some(0.0), Some(0.0)]);
+        assert_eq!(fine.response_p50_ms, [None, Some(1.0), None]);
+        assert_eq!(fine.response_p99_ms, [None, Some(49.5), None]);
+        assert_eq!(plots(&series, 15, u64::MAX).responses_per_second["5xx"][1439], Some(5.0));
     }
 
     #[test]

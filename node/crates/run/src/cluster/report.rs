@@ -5,6 +5,8 @@ use super::banner::Banner;
 use quire_node_apps::{AppPhase, NodeSummary, RunReport};
 use quire_node_local::channel::GateChannel;
 use quire_node_local::{faults, note};
+use quire_node_proxy::timer::SharedCounts;
+use quire_node_util::lock::lock;
 use quire_vfs::gate::proto::{Request, Response};
 use quire_vfs::shim::vfs::SOCKET;
 use std::path::{Path, PathBuf};
@@ -36,17 +38,19 @@ struct Reporter {
     report: watch::Receiver<RunReport>,
     summary: watch::Sender<Option<NodeSummary>>,
     banner: Banner,
+    responses: Option<SharedCounts>,
 }
 
 impl Reporting {
-    /// Sends `report` to the node at `socket` from now on.
+    /// Sends `report` to the node at `socket` from now on, with the `responses` of the runner's `--listen`.
     pub(crate) async fn start(
         socket: PathBuf,
         report: watch::Receiver<RunReport>,
         banner: Banner,
+        responses: Option<SharedCounts>,
     ) -> Reporting {
         let (summary, mut summaries) = watch::channel(None);
-        let task = tokio::spawn(Reporter { socket, report, summary, banner }.run());
+        let task = tokio::spawn(Reporter { socket, report, summary, banner, responses }.run());
         let _ = timeout(START_TIMEOUT, summaries.changed()).await;
         Reporting { summaries, task }
     }
@@ -123,7 +127,10 @@ impl Reporter {
             if is_refused || is_last || !std::mem::take(&mut is_first) && !self.wait().await {
                 return Ok(());
             }
-            let report = RunReport { faults: faults::current(), ..self.report.borrow_and_update().clone() };
+            let responses =
+                self.responses.as_ref().map(|counts| Box::new(std::mem::take(&mut *lock(counts))));
+            let report =
+                RunReport { faults: faults::current(), responses, ..self.report.borrow_and_update().clone() };
             is_last = report.ending.is_some();
             channel.send(&Request::Report(serde_json::to_string(&report)?)).await?;
         }

@@ -30,6 +30,7 @@ use quire_node_files::{self as files, Files, FlushServer};
 use quire_node_local::{faults, note};
 use quire_node_proxy::drain::ProxyDrain;
 use quire_node_proxy::listener::{self, ListenerGuard};
+use quire_node_proxy::timer::SharedCounts;
 use quire_node_proxy::{AppLocation, Forwarder, MOVE_TIMEOUT, ProxyConfig};
 use quire_node_util::files::may_exist;
 use quire_node_util::limits::raise_open_file_limit;
@@ -92,7 +93,9 @@ pub(crate) async fn run(
     report.send_modify(|report| report.is_untried = report.single && !has_passed);
     let files = Files::start(args.files_config(), &name, data_dir, report.clone())?;
     let socket = data_dir.join("db").join(SOCKET);
-    let reporting = Reporting::start(socket, report.subscribe(), Banner::new(args, data_dir)).await;
+    let responses = args.listen.map(|_| SharedCounts::default());
+    let reporting =
+        Reporting::start(socket, report.subscribe(), Banner::new(args, data_dir), responses.clone()).await;
     let summaries = reporting.summaries.clone();
     tokio::spawn(links.clone().link_when_recorded(summaries.clone()));
     let ended = async {
@@ -118,7 +121,7 @@ pub(crate) async fn run(
             data_dir,
             has_passed: Cell::new(has_passed),
         };
-        app.listen().await?;
+        app.listen(responses.unwrap_or_default()).await?;
         let driver = Box::pin(Driver::run(&app, node, signals));
         let Some(heartbeats) = &app.heartbeats else {
             return NearbyStandbys::new(args, app.summaries.clone()).observe(data_dir, driver).await;
@@ -178,7 +181,7 @@ impl App<'_> {
     }
 
     /// Starts the proxy of `--listen` and `--forward`.
-    async fn listen(&mut self) -> anyhow::Result<()> {
+    async fn listen(&mut self, responses: SharedCounts) -> anyhow::Result<()> {
         let args = self.args;
         if args.listen.is_none() && args.forward.is_empty() {
             return Ok(());
@@ -191,6 +194,7 @@ impl App<'_> {
             hold_time: self.hold_time(),
             descriptors: raise_open_file_limit() as usize,
             guards: self.guards.clone(),
+            responses,
         };
         let forwarder =
             Forwarder::bind(config, self.location.subscribe(), self.summaries.clone(), self.files.clone())

@@ -118,7 +118,7 @@ pub(crate) async fn run(args: &RunConfig, app: &str, config: &Config) -> anyhow:
     });
     let banner = Banner::new(&RunConfig { quiet: true, ..args.clone() }, &config.data_dir);
     let reporting =
-        Reporting::start(config.data_dir.join("db").join(SOCKET), report.subscribe(), banner).await;
+        Reporting::start(config.data_dir.join("db").join(SOCKET), report.subscribe(), banner, None).await;
     let heartbeats = Heartbeats::start(&config.data_dir, first);
     let sidecar =
         Sidecar { args, config, app, heartbeats, report, relay: relay.as_ref().map(Relay::variable) };

@@ -10,6 +10,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use quire_node_apps::responses::{RESPONSE_BOUNDS, RESPONSE_CLASSES};
 use quire_node_apps::{AppState, AppStatus};
 use quire_node_archive::url::without_credentials;
 use quire_node_core::witness::WitnessStatus;
@@ -182,14 +183,50 @@ fn changes(node: &Node, feeds: &Feeds) -> Vec<Family> {
     ]
 }
 
+fn escape_label(value: &str) -> String {
+    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+}
+
+/// The responses to the clients of this machine's proxies.
+fn proxy_responses(node: &Node) -> [Family; 2] {
+    let (mut classes, mut latencies) = (Vec::new(), Vec::new());
+    for (app, counts) in node.proxy_responses() {
+        let app = format!("app=\"{}\"", escape_label(&app));
+        for (class, count) in RESPONSE_CLASSES.into_iter().zip(counts.classes) {
+            classes.push(("", format!("{app},class=\"{class}\""), count as f64));
+        }
+        let cumulative = counts.cumulative();
+        for (bound, count) in RESPONSE_BOUNDS.into_iter().zip(cumulative) {
+            let bound = if bound == u64::MAX { "+Inf".into() } else { (bound as f64 / 1e6).to_string() };
+            latencies.push(("_bucket", format!("{app},le=\"{bound}\""), count as f64));
+        }
+        let [.., total] = cumulative;
+        latencies.push(("_sum", app.clone(), counts.micros as f64 / 1e6));
+        latencies.push(("_count", app, total as f64));
+    }
+    [
+        Family {
+            name: "quire_proxy_responses_total",
+            help: "Responses to the clients of this machine's --listen, by status class.",
+            kind: "counter",
+            samples: classes,
+        },
+        Family {
+            name: "quire_proxy_response_seconds",
+            help: "Latency of those responses, from the head of the request to that of the response.",
+            kind: "histogram",
+            samples: latencies,
+        },
+    ]
+}
+
 /// The state of the whole cluster's apps, apart from one-off commands.
 fn app_gauges(statuses: &[AppStatus]) -> Vec<Family> {
     let each = |name, help, of: fn(&AppStatus) -> Option<usize>| {
         let mut sums = BTreeMap::<String, f64>::new();
         for (app, value) in statuses.iter().filter(|app| app.service).filter_map(|app| Some((app, of(app)?)))
         {
-            let escaped = app.name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-            *sums.entry(escaped).or_default() += value as f64;
+            *sums.entry(escape_label(&app.name)).or_default() += value as f64;
         }
         gauges(name, help, "app", sums)
     };
@@ -232,6 +269,7 @@ fn findings(evaluations: &Evaluations) -> Family {
 
 async fn collect_all(api: &Api) -> Vec<Family> {
     let mut all = collect(api);
+    all.extend(proxy_responses(&api.node));
     // Without apps, a scrape costs no request to other members.
     let asks = api.node.raft_status().state == ServerState::Leader && !api.node.app_records().is_empty();
     all.extend(app_gauges(&if asks { apps::statuses(&api.node).await } else { Vec::new() }));

@@ -10,6 +10,7 @@ use super::Node;
 use crate::runtime::clock;
 use quire_node_apps::data::AppData;
 use quire_node_apps::record::{AppDeclaration, AppRecord, AppRecords};
+use quire_node_apps::responses::ResponseCounts;
 use quire_node_apps::{AppStatus, ClaimReport, Ending, ExitRecord, NodeApps, RunReport, uses_database};
 use quire_node_core::lease::SessionId;
 use quire_node_util::files::replace_file;
@@ -62,6 +63,8 @@ pub(crate) struct LocalApps {
     path: PathBuf,
     runners: Mutex<Runners>,
     claims: Mutex<BTreeMap<SessionId, ClaimReport>>,
+    /// By app, what its proxies on this machine have counted since the node's start. It outlasts the runners.
+    responses: Mutex<BTreeMap<String, ResponseCounts>>,
     /// Held while the file is written.
     storing: Mutex<()>,
     /// Held while this node sends a declaration, so that they arrive in order.
@@ -75,8 +78,8 @@ impl LocalApps {
         let path = directory.join("apps");
         let departed = std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         let runners = Mutex::new(Runners { departed: departed.unwrap_or_default(), ..Runners::default() });
-        let (claims, storing, declaring, writing) = Default::default();
-        LocalApps { path, runners, claims, storing, declaring, writing }
+        let (claims, responses, storing, declaring, writing) = Default::default();
+        LocalApps { path, runners, claims, responses, storing, declaring, writing }
     }
 
     /// Writes the file. Blocks.
@@ -177,6 +180,13 @@ impl LocalApps {
         own.peek().is_some() && own.all(Connected::is_silent)
     }
 
+    pub(crate) fn add_responses(&self, app: &str, counts: &ResponseCounts) {
+        let mut totals = lock(&self.responses);
+        if totals.len() < MAX_LISTED || totals.contains_key(app) {
+            totals.entry(app.to_owned()).or_default().add(counts);
+        }
+    }
+
     pub(crate) fn update_claim(&self, session: SessionId, update: impl FnOnce(&mut ClaimReport)) {
         update(lock(&self.claims).entry(session).or_default());
     }
@@ -200,6 +210,11 @@ impl Node {
     /// The records of all apps.
     pub fn app_records(&self) -> AppRecords {
         AppRecord::all(&self.settings().cluster().borrow())
+    }
+
+    /// By app, the responses to the clients of this machine's `--listen` since the node's start.
+    pub fn proxy_responses(&self) -> BTreeMap<String, ResponseCounts> {
+        lock(&self.apps.responses).clone()
     }
 
     /// This node's runners.
