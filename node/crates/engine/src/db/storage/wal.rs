@@ -7,6 +7,7 @@
 //! restores that header and appends nothing, and the database is fenced ([`Wal::repair_index`]).
 
 use crate::db::DbError;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use quire_node_util::files::{beside, remove_if_there};
 use quire_vfs::fault;
 use quire_vfs::format::append::Appender;
@@ -55,6 +56,9 @@ impl Wal {
         let path = wal_path(database);
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
         let file = Arc::new(file.map_err(DbError::io(&path, "opening it"))?);
+        // Raft's thread reads this file before each commit, and must not wait for the file system's journal to update its
+        // access time. Only the file's owner may set this flag, and the WAL works without it.
+        let _ = fcntl(&*file, FcntlArg::F_SETFL(OFlag::O_NOATIME));
         Ok(Wal {
             path,
             file,
@@ -478,6 +482,17 @@ mod tests {
         assert_eq!(wal.first_without_checksum(&header).unwrap(), Some(FrameNo(1)));
         wal.file = OpenOptions::new().write(true).open(&wal.path).unwrap().into();
         assert!(matches!(wal.first_without_checksum(&header), Err(DbError::Io { .. })));
+    }
+
+    /// Regression: on a stalled disk, such an update blocked Raft's thread, and so the whole node.
+    #[test]
+    fn a_read_does_not_update_the_access_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let wal = Wal::open(&dir.path().join("a.db"), PageSize::DEFAULT).unwrap();
+        wal.file.write_all_at(&[1], 0).unwrap();
+        wal.file.set_times(std::fs::FileTimes::new().set_accessed(std::time::UNIX_EPOCH)).unwrap();
+        wal.file.read_exact_at(&mut [0], 0).unwrap();
+        assert_eq!(wal.file.metadata().unwrap().accessed().unwrap(), std::time::UNIX_EPOCH);
     }
 
     #[test]
