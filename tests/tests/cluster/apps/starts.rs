@@ -497,6 +497,7 @@ fn hints_name_a_standby_that_is_untried_or_lacks_a_variable() {
     }
     let mut site = Site::with_releases();
     site.expect_hint("app web is untried on node 2", true);
+    site.expect_hint("`quire app move web --to 2`", true);
     fs::write(site.file(2, "env"), "COLOR=red\nSECRET_KEY=swordfish").unwrap();
     quire_json(&site.app_command(&["move", "web"]));
     site.end(1, Signal::SIGTERM);

@@ -90,11 +90,12 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
     if !app.stopped.is_empty() {
         findings.push(lost_standby(CommandStopped, "is stopped", &app.stopped).advise(&restart));
     }
-    if !app.untried.is_empty() && app.state == AppState::Running {
+    if let Some(first) = app.untried.first()
+        && app.state == AppState::Running
+    {
         let what = format!("is untried on node {}", labels(&app.untried));
-        findings.push(
-            fault(StandbyUntried, &what).advise(&format!("Rehearse with `quire app move {name} --to NODE`")),
-        );
+        let command = format!("quire app move {} --to {}", quoted(name), quoted(&label_of(members, first)));
+        findings.push(fault(StandbyUntried, &what).advise(&format!("Rehearse a failover with `{command}`")));
     }
     if !app.outdated.is_empty() {
         let what = format!("runs another version of Quire than its node {}", labels(&app.outdated));
