@@ -125,7 +125,7 @@ pub enum CliCommand {
     #[command(
         long_about = "Run an app as it is, on its ordinary files and without a node, and watch which databases, directories \
         and ports it uses. When the app exits or you press Ctrl-C, write quire.toml in the current directory, for --file of \
-        `quire run` and `quire service install`. Each port gets one HTTP OPTIONS request, to find the one that serves HTTP.",
+        `quire run` and `quire service install`. Each port gets a GET request; one that serves HTTP gets more, to find a health check.",
         after_help = "Example:\n  quire init -- venv/bin/gunicorn shop.wsgi"
     )]
     Init(InitArgs),

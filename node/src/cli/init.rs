@@ -21,7 +21,8 @@ pub(super) fn run(args: &InitArgs) -> anyhow::Result<ExitCode> {
     }
     eprintln!(
         "quire: wrote {FILE}. Read it, as it may be incomplete. Then: `quire run --file {FILE}`, or `quire service install \
-         --file {FILE}`"
+         --file {FILE}`. Once a standby is ready, rehearse a failover with `quire app move {}`",
+        proposal.app
     );
     Ok(ExitCode::SUCCESS)
 }

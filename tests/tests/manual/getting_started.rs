@@ -152,7 +152,7 @@ fn the_tutorial_works_as_printed() {
     let work = tutorial.dir.path().join("work");
     tutorial.run("cat > app.py");
     tutorial.run("quire init");
-    tutorial.wait_printed("OPTIONS /", 1);
+    tutorial.wait_printed("passes as a health check", 1);
     tutorial.run("/milk");
 
     tutorial.run("--archive");
@@ -182,6 +182,9 @@ fn the_tutorial_works_as_printed() {
     let output = tutorial.run("quire undo");
     assert!(output.contains("orders: 5 deleted"), "{output}");
     tutorial.run("/jam");
+
+    assert!(tutorial.run("quire app move").contains("Rehearse a failover with `quire app move shop --to "));
+    assert!(!tutorial.status(B).1.contains("--to a`"), "the app hasn't run on the new machine");
 
     tutorial.run("wait");
     assert!(tutorial.blocks.is_empty(), "blocks that the test doesn't run: {:#?}", tutorial.blocks);

@@ -138,6 +138,19 @@ pub struct HealthCheck {
     pub(crate) path: String,
 }
 
+impl HealthCheck {
+    /// The request to an app at this address.
+    pub(crate) fn request_head(&self, address: &str) -> String {
+        let fields = match &self.origin {
+            Some((scheme, host)) => {
+                format!("Host: {host}\r\nX-Forwarded-Proto: {scheme}\r\nForwarded: proto={scheme}")
+            }
+            None => format!("Host: {address}"),
+        };
+        format!("GET {} HTTP/1.1\r\n{fields}\r\nUser-Agent: quire\r\nConnection: close\r\n\r\n", self.path)
+    }
+}
+
 impl std::fmt::Display for HealthCheck {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if let Some((scheme, host)) = &self.origin {

@@ -1,7 +1,7 @@
 //! `quire init`.
 
 use super::*;
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 
 /// Says "up" once it has answered the probe of its port.
 const APP: &str = r#"
@@ -43,14 +43,14 @@ fn it_proposes_what_the_app_uses_and_changes_nothing() {
     let expected = [
         r#"dir = "tenants""#,
         r#"db = ["read.db"]"#,
-        r#"files = ["media"]"#,
-        r#"ignore = ["./media/logs"]"#,
+        r#"files = ["media", "tenants"]"#,
+        r#"ignore = ["./media/logs/"]"#,
         &format!(r#"app_addr = "{ip}:8000""#),
         r#"listen = "0.0.0.0:8080""#,
         "supervise = true",
     ];
     assert_eq!((keys[0], &keys[3..]), (r#"app = "shop""#, &expected[..]), "{text}");
-    for warning in ["wrote key,", "tmp/spool", &format!("{ip}:6379")] {
+    for warning in ["wrote key,", "backup.db", "Add health = ", "tmp/spool", &format!("{ip}:6379")] {
         assert!(errors.contains(warning) && text.contains(warning), "{warning}: {errors}");
     }
     assert!(std::fs::read(dir.join("read.db")).unwrap() == before && !machine.data().exists());
@@ -75,4 +75,82 @@ fn it_overwrites_a_file_only_with_force_and_a_working_app() {
     assert_eq!(text(), "mine");
     printed(&init("--force -- true"));
     assert!(text().contains("no SQLite database was seen"));
+}
+
+/// Keeps its state in the home directory, and closes the connection at OPTIONS. Its setup page lasts until the first POST.
+const HOME_APP: &str = r#"
+import http.server, os, socketserver, sqlite3, sys
+os.chdir(os.path.expanduser("~/.local/share/shop"))
+db = sqlite3.connect("shop.db", isolation_level=None)
+db.execute("CREATE TABLE t(a)")
+class Shop(http.server.BaseHTTPRequestHandler):
+    def do_OPTIONS(self): pass
+    def do_POST(self):
+        for name in "uploads/a", "../../../export.csv":
+            open(name, "w").write("x")
+        self.do_GET()
+    def do_GET(self):
+        page = "/login" if os.listdir("uploads") else "/setup"
+        self.send_response(200 if self.path == page else 302)
+        self.send_header("Location", page)
+        self.send_header("Content-Length", "0")
+        self.end_headers()
+server = socketserver.TCPServer((sys.argv[1], 8000), Shop)
+print("up", flush=True)
+server.serve_forever()
+"#;
+
+/// Regression: the file had neither those uploads nor a health check, so a failover lost them under a healthy status.
+#[test]
+fn it_proposes_the_directory_of_the_database_and_the_last_page_that_has_passed() {
+    let machine = Machine::new();
+    let (dir, home, ip) = (machine.app_dir("shop"), machine.app_dir("home"), machine.ip.to_string());
+    let data = home.canonicalize().unwrap().join(".local/share/shop");
+    for name in ["uploads", "log"] {
+        std::fs::create_dir_all(data.join(name)).unwrap();
+    }
+    let mut init = machine.quire(&dir, &["init", "--", "/usr/bin/python3", "-c", HOME_APP, &ip]);
+    init.env("HOME", &home);
+    let running = machine.watch(init);
+    let wait_passed = |page: &str| {
+        let line = format!("{page} passes as a health check");
+        quire_tests::wait(&line, || std::fs::read_to_string(&running.errors).unwrap().contains(&line))
+            .unwrap();
+    };
+    wait_passed("/setup");
+    let mut upload = TcpStream::connect((machine.ip, 8000)).unwrap();
+    std::io::Write::write_all(&mut upload, b"POST / HTTP/1.0\r\n\r\n").unwrap();
+    wait_passed("/login");
+    running.signal(Signal::SIGINT);
+    let (code, errors) = running.end();
+    assert_eq!(code, Some(0), "{errors}");
+
+    let text = std::fs::read_to_string(dir.join("quire.toml")).unwrap();
+    let keys = [
+        format!("files = [{data:?}]"),
+        format!("ignore = [\"{}/log/\"]", data.display()),
+        format!("health = \"http://{ip}:8000/login\""),
+    ];
+    assert!(keys.iter().all(|key| text.lines().any(|line| line == key)), "{text}");
+    assert!(errors.contains("export.csv, which a failover loses"), "{errors}");
+}
+
+/// Regression: Ctrl-C while Gunicorn was waiting for its port gave a file without any of the app's data.
+#[test]
+fn an_app_that_is_stopped_before_it_has_started_gets_no_file() {
+    let machine = Machine::new();
+    let dir = machine.app_dir("shop");
+    let running = machine.watch(machine.quire(&dir, &["init", "--", "sh", "-c", "echo up; exec sleep 600"]));
+    running.signal(Signal::SIGINT);
+    let (code, errors) = running.end();
+    assert!(code == Some(1) && errors.contains("stopped before it had a port"), "{errors}");
+    assert!(!dir.join("quire.toml").exists());
+}
+
+#[test]
+fn an_ignored_directory_with_a_slash_is_created() {
+    let machine = Machine::new();
+    let dir = machine.app_dir("shop");
+    machine.run(&dir, &["--ignore", "./tmp/pids/", "--ignore", "./app.log"], &Command::new("true"));
+    assert!(dir.join("tmp/pids").is_dir() && !dir.join("app.log").exists());
 }

@@ -3,14 +3,20 @@
 //! | module | what it does |
 //! |---|---|
 //! | `processes` | samples what the app's processes have open |
-//! | `tree` | finds what has changed below the working directory |
-//! | `proposal` | turns both into the file's text, without I/O |
+//! | `http` | finds the port that serves HTTP, and a health check |
+//! | `tree` | finds what has changed below the working directory, and around the databases |
+//! | `layout` | tells the app's own directories from those with code or other programs' files |
+//! | `state` | decides what is replicated, ignored or named in a warning |
+//! | `proposal` | turns all that into the file's text, without I/O |
 //!
 //! Samples miss what is brief, and a changed file may be another program's. So the result is a proposal for a person to
 //! read, and gives the evidence for each value.
 
+mod http;
+mod layout;
 mod processes;
 mod proposal;
+mod state;
 mod tree;
 
 use crate::process::deployment::working_directory;
@@ -20,12 +26,14 @@ use crate::process::signals::{Signals, is_from_terminal};
 use crate::system::access::name_of;
 use crate::system::parent::PARENT_PID_VARIABLE;
 use anyhow::{Context as _, bail, ensure};
+use layout::AppLayout;
 use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 use processes::ProcessSamples;
 pub use proposal::AppProposal;
 use proposal::WatchedApp;
 use quire_node_local::{note, procfs};
+use state::AppFiles;
 use std::ffi::OsStr;
 use std::path::Path;
 use std::process::{Command, ExitStatus};
@@ -46,40 +54,61 @@ pub fn observe(command: &[String]) -> anyhow::Result<AppProposal> {
     let mut samples = ProcessSamples::default();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     // The files that have changed meanwhile may be those of another instance, which has the app's port.
-    if let Some(status) = runtime.block_on(run(command, &mut samples))? {
+    let end = runtime.block_on(run(command, &mut samples))?;
+    if let WatchEnd::Failed(status) = end {
         bail!(
             "the app has failed ({status}), so no file was written. Correct its command, or stop its former service"
         );
     }
 
+    let layout = AppLayout::current(&program, &command[1..])?;
     let seen = WatchedApp {
         name: app_name(&directory),
         command: command.to_vec(),
         user: name_of(geteuid()),
-        files: tree.finish(&samples),
+        files: AppFiles::new(&layout, &tree.finish(&layout, &samples)),
         ports: samples.ports(),
         other_group: samples.other_group()?,
         unhooked_driver: samples.unhooked_driver.filter(|_| hooks::loads_hook(&program)),
         servers: samples.servers,
     };
+    // Gunicorn, for one, keeps trying for some seconds to get a port that is in use.
+    let has_begun =
+        !seen.ports.is_empty() || !seen.files.databases.is_empty() || !seen.files.directories.is_empty();
+    ensure!(
+        has_begun || end == WatchEnd::Finished,
+        "the app was stopped before it had a port, a database or other data, so no file was written. Wait until it has started; \
+         if its port is in use, stop its former service"
+    );
     Ok(AppProposal::new(&seen))
 }
 
-/// Samples the app until all its processes have exited. Returns its status if it has failed by itself.
-async fn run(command: &[String], samples: &mut ProcessSamples) -> anyhow::Result<Option<ExitStatus>> {
+/// How the app's run has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WatchEnd {
+    Finished,
+    Interrupted,
+    Failed(ExitStatus),
+}
+
+/// Samples the app until all its processes have exited.
+async fn run(command: &[String], samples: &mut ProcessSamples) -> anyhow::Result<WatchEnd> {
     let (mut signals, mut orphans) = (Signals::new()?, Orphans::new()?);
     note!("watching the app. Use it as your users do, with a write and an upload; then press Ctrl-C");
     let mut app = Command::new("/proc/self/exe");
     app.args(["exec-app", "--"]).args(command).env(PARENT_PID_VARIABLE, std::process::id().to_string());
     let mut app = app.spawn().context("can't start the app")?;
-    let (mut kill_at, mut failure) = (None, None);
+    let (mut kill_at, mut end) = (None, WatchEnd::Finished);
     loop {
         let status = app.try_wait()?;
         // Ctrl-C reaches both at once. So this wait tells whether it has caused an exit.
         let signal = tokio::time::timeout(SAMPLE_INTERVAL, signals.next_stop()).await;
         samples.take(&procfs::descendants());
         if let Ok(signal) = signal {
-            kill_at.get_or_insert(Instant::now() + STOP_TIMEOUT);
+            samples.stop_requests();
+            if kill_at.is_none() {
+                (kill_at, end) = (Some(Instant::now() + STOP_TIMEOUT), WatchEnd::Interrupted);
+            }
             if status.is_none() {
                 send_signal(app.id(), signal, is_from_terminal(signal));
             }
@@ -87,10 +116,10 @@ async fn run(command: &[String], samples: &mut ProcessSamples) -> anyhow::Result
         orphans.update(&[Some(app.id())]);
         if let Some(status) = status {
             if kill_at.is_none() && !status.success() {
-                (kill_at, failure) = (Some(Instant::now() + STOP_TIMEOUT), Some(status));
+                (kill_at, end) = (Some(Instant::now() + STOP_TIMEOUT), WatchEnd::Failed(status));
             }
             if procfs::descendants().is_empty() {
-                return Ok(failure);
+                return Ok(end);
             }
             if kill_at.is_some() {
                 orphans.signal_new(Signal::SIGTERM, false);

@@ -1,5 +1,7 @@
 //! Samples the app's processes: their open files, their sockets and their users.
 
+use super::http::{HttpSurvey, PortService};
+use super::layout::entries;
 use crate::process::hooks::is_runtime;
 use crate::unreplicated::open_for_writing;
 use nix::unistd::{Gid, Group, geteuid};
@@ -7,25 +9,22 @@ use quire_node_local::procfs;
 use quire_node_local::sockets::{self, SocketTable};
 use quire_node_util::header::has_sqlite_header;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::thread::JoinHandle;
-use std::time::Duration;
 
 /// Parts of the names of libraries that bring a SQLite which no hook reaches.
 const UNHOOKED_DRIVERS: [&str; 3] = ["libsql", "chromadb_rust_bindings", "sqlite_scanner"];
 /// Limits for an app that keeps opening new files or ports.
 const MAX_FILES: usize = 100_000;
 const MAX_PORTS: usize = 64;
-/// A server may listen long before it responds. Its exit ends the wait.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Once in this many samples, the directories of the databases are searched for PID files.
+const PID_FILE_INTERVAL: u64 = 50;
 
 /// A TCP port at which the app has listened.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(super) struct AppPort {
     pub bound: SocketAddr,
-    pub is_http: bool,
+    pub service: PortService,
 }
 
 #[derive(Default)]
@@ -38,8 +37,14 @@ pub(super) struct ProcessSamples {
     pub unhooked_driver: Option<String>,
     /// The group of each user that a process has run as.
     pub users: BTreeMap<u32, u32>,
-    /// Each port's address, and the thread that finds out whether it serves HTTP.
-    listeners: BTreeMap<u16, (SocketAddr, JoinHandle<io::Result<bool>>)>,
+    /// The PID files beside the databases. An app removes them when it stops.
+    pub pid_files: BTreeSet<PathBuf>,
+    /// The directory of the first database of each process.
+    database_directories: BTreeSet<PathBuf>,
+    /// Each port's address, and the requests that find out what it serves.
+    listeners: BTreeMap<u16, (SocketAddr, HttpSurvey)>,
+    /// The number of samples so far.
+    count: u64,
     /// The processes whose driver is known.
     inspected: BTreeSet<u32>,
     /// The sockets of the last sample, and for how many samples they have been the same.
@@ -53,6 +58,7 @@ impl ProcessSamples {
             for path in open_for_writing([pid].into_iter()) {
                 if !self.inspected.contains(&pid) && has_sqlite_header(&path) {
                     self.inspected.insert(pid);
+                    self.database_directories.extend(path.parent().map(PathBuf::from));
                     self.unhooked_driver = self.unhooked_driver.take().or_else(|| unhooked_driver(pid));
                 }
                 if self.files.len() < MAX_FILES {
@@ -61,6 +67,16 @@ impl ProcessSamples {
             }
         }
         self.take_sockets(processes);
+        self.count += 1;
+        if self.count.is_multiple_of(PID_FILE_INTERVAL) {
+            let beside = self.database_directories.iter().flat_map(|directory| entries(directory));
+            self.pid_files.extend(beside.filter(|file| file.extension() == Some("pid".as_ref())));
+        }
+    }
+
+    /// The app is about to stop.
+    pub(super) fn stop_requests(&mut self) {
+        self.listeners.values_mut().for_each(|(_, survey)| survey.stop());
     }
 
     fn take_sockets(&mut self, processes: &[u32]) {
@@ -75,8 +91,9 @@ impl ProcessSamples {
         self.servers.extend(table.local_servers(&self.sockets.0));
         for bound in table.listeners(&self.sockets.0) {
             if self.listeners.len() < MAX_PORTS {
-                let probe = move || serves_http(local_address(bound));
-                self.listeners.entry(bound.port()).or_insert_with(|| (bound, std::thread::spawn(probe)));
+                self.listeners
+                    .entry(bound.port())
+                    .or_insert_with(|| (bound, HttpSurvey::start(local_address(bound))));
             }
         }
         self.servers.retain(|server| !self.listeners.contains_key(&server.port()));
@@ -85,9 +102,7 @@ impl ProcessSamples {
     /// In ascending order. The app must have exited.
     pub(super) fn ports(&mut self) -> Vec<AppPort> {
         let listeners = std::mem::take(&mut self.listeners).into_values();
-        listeners
-            .map(|(bound, probe)| AppPort { bound, is_http: matches!(probe.join(), Ok(Ok(true))) })
-            .collect()
+        listeners.map(|(bound, survey)| AppPort { bound, service: survey.finish() }).collect()
     }
 
     /// The group of a user that the app has switched to. Root needs none.
@@ -101,21 +116,6 @@ impl ProcessSamples {
 /// Where this machine reaches a listener.
 pub(super) fn local_address(bound: SocketAddr) -> SocketAddr {
     if bound.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, bound.port()).into() } else { bound }
-}
-
-/// Sends a request that asks for nothing.
-fn serves_http(address: SocketAddr) -> io::Result<bool> {
-    let (mut stream, mut head) = (TcpStream::connect(address)?, [0; 5]);
-    stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
-    // Redis logs a Host header as an attack, and HTTP/1.0 needs none.
-    stream.write_all(b"OPTIONS / HTTP/1.0\r\nUser-Agent: quire-init\r\n\r\n")?;
-    stream.read_exact(&mut head)?;
-    let is_http = head == *b"HTTP/";
-    if is_http {
-        // Only spares the server an error about a closed connection.
-        let _ = io::copy(&mut stream, &mut io::sink());
-    }
-    Ok(is_http)
 }
 
 /// The effective ids.

@@ -1,9 +1,12 @@
 //! Finds the files that the app has written. It only reads.
 //!
 //! Below the working directory, links are followed, as a release links to its data. A database there counts even if the app
-//! has only opened it for writing, which inotify reports. Elsewhere, only the samples tell what the app has used.
+//! has only opened it for writing, which inotify reports. Elsewhere, the samples tell what the app has used, and the
+//! directories around its databases are searched too.
 
+use super::layout::{AppLayout, is_hidden};
 use super::processes::ProcessSamples;
+use crate::preflight::resolve;
 use crate::unreplicated::{CODE_DIRECTORIES, FileTime, file_clock, is_quire_directory, is_written_since};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 use nix::unistd::geteuid;
@@ -26,14 +29,15 @@ const MACHINE_DIRECTORIES: [&str; 6] = ["/dev", "/proc", "/run", "/sys", "/var/c
 /// The size of every database is a multiple of this.
 const MIN_PAGE_SIZE: u64 = 512;
 
-/// What the app has written. Paths are relative if the working directory leads to them.
+/// What the app has written. Paths are absolute, and go through the working directory if that leads to them.
 #[derive(Debug, Default)]
 pub(super) struct WrittenFiles {
     pub databases: BTreeSet<PathBuf>,
-    /// Each with its canonical path, if a link leads there.
-    pub others: BTreeMap<PathBuf, Option<PathBuf>>,
+    pub others: BTreeSet<PathBuf>,
+    /// The canonical paths of those that the app had while it ran.
+    pub pid_files: BTreeSet<PathBuf>,
     pub temporary: BTreeSet<PathBuf>,
-    /// Whether the working directory was too large to search.
+    /// Whether a tree was too large to search.
     pub is_truncated: bool,
 }
 
@@ -50,7 +54,7 @@ impl TreeWatch {
         let top = std::env::current_dir()?;
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
         let mut databases = BTreeMap::new();
-        for (path, found) in files(WalkDir::new(&top).follow_links(true)).0 {
+        for (path, found) in files(WalkDir::new(&top).follow_links(true), false).0 {
             if found.len() % MIN_PAGE_SIZE == 0
                 && let Ok(real) = path.canonicalize()
                 && has_sqlite_header(&real)
@@ -69,71 +73,127 @@ impl TreeWatch {
     }
 
     /// The app must have exited.
-    pub(super) fn finish(self, samples: &ProcessSamples) -> WrittenFiles {
+    pub(super) fn finish(self, layout: &AppLayout, samples: &ProcessSamples) -> WrittenFiles {
         let mut opened = samples.files.clone();
         while let Ok(events) = self.inotify.read_events() {
             opened.extend(events.iter().filter_map(|event| self.databases.get(&event.wd)).cloned());
         }
-        let inodes = BTreeSet::from_iter(
-            opened.iter().flat_map(|path| path.metadata()).map(|it| (it.dev(), it.ino())),
-        );
-        // The app inherits this runner's output, which is no data.
-        let mut known =
-            BTreeSet::from_iter(procfs::descriptors(std::process::id()).flat_map(std::fs::read_link));
-        let (below, is_truncated) = files(WalkDir::new(&self.top).follow_links(true));
-        let mut written = WrittenFiles { is_truncated, ..WrittenFiles::default() };
-        for (path, found) in below {
-            let is_used =
-                is_written_since(&found, self.since) || inodes.contains(&(found.dev(), found.ino()));
-            if is_used
-                && let Ok(real) = path.canonicalize()
-                && known.insert(real.clone())
-            {
-                let shortest = if real.starts_with(&self.top) { &real } else { &path };
-                written.add(shortest, &real, &self.top);
-            }
-        }
-
-        let temporary = std::env::temp_dir();
-        for path in opened.difference(&known).filter(|path| path.is_file()) {
-            if has_sqlite_header(path) {
-                written.add(path, path, &self.top);
-            } else if path.starts_with(&self.top) || is_journal(path) {
-                // It is in a directory of code, or part of a database.
-            } else if path.starts_with(&temporary) {
-                written.temporary.insert(path.clone());
-            } else if !MACHINE_DIRECTORIES.iter().any(|directory| path.starts_with(directory)) {
-                written.add(path, path, &self.top);
-            }
-        }
-        for (path, found) in files(WalkDir::new(&temporary).max_depth(TEMPORARY_DEPTH)).0 {
-            let is_apps_user = found.uid() == geteuid().as_raw() || samples.users.contains_key(&found.uid());
-            let is_listed = known.contains(&path) || opened.contains(&path);
-            if is_apps_user && !is_listed && is_written_since(&found, self.since) {
-                written.temporary.insert(path);
-            }
-        }
-        written
+        let mut search = TreeSearch {
+            layout,
+            samples,
+            since: self.since,
+            inodes: opened.iter().flat_map(|path| path.metadata()).map(|it| (it.dev(), it.ino())).collect(),
+            // The app inherits this runner's output, which is no data.
+            known: procfs::descriptors(std::process::id()).flat_map(std::fs::read_link).collect(),
+            written: WrittenFiles { pid_files: samples.pid_files.clone(), ..WrittenFiles::default() },
+        };
+        search.add_tree(&self.top);
+        search.add_opened(&opened);
+        search.add_around_databases();
+        search.add_temporary();
+        search.written
     }
 }
 
-impl WrittenFiles {
-    fn add(&mut self, path: &Path, real: &Path, top: &Path) {
+struct TreeSearch<'a> {
+    layout: &'a AppLayout,
+    samples: &'a ProcessSamples,
+    since: FileTime,
+    /// The devices and inodes of the files that were open for writing.
+    inodes: BTreeSet<(u64, u64)>,
+    /// The canonical paths that are dealt with.
+    known: BTreeSet<PathBuf>,
+    written: WrittenFiles,
+}
+
+impl TreeSearch<'_> {
+    fn add_tree(&mut self, top: &Path) {
+        let (is_working_directory, is_shared) = (top == self.layout.top, self.layout.is_shared(top));
+        // The hidden directories of a home directory are those of other programs. The app's own are searched separately.
+        let skips_hidden = is_shared && !is_working_directory;
+        let walk = WalkDir::new(top).follow_links(is_working_directory);
+        let (below, is_truncated) = files(walk, skips_hidden);
+        self.written.is_truncated |= is_truncated;
+        let sampled = self.samples.files.iter().filter(|file| has_sqlite_header(file));
+        let database_directories = BTreeSet::from_iter(sampled.filter_map(|file| file.parent()));
+        for (path, found) in below {
+            let is_used =
+                is_written_since(&found, self.since) || self.inodes.contains(&(found.dev(), found.ino()));
+            if is_used
+                && let Ok(real) = path.canonicalize()
+                && self.known.insert(real.clone())
+            {
+                // Where programs share a tree, a database far from the app's may be a browser's.
+                let is_apps = !is_shared
+                    || database_directories.is_empty()
+                    || database_directories.iter().any(|directory| real.parent() == Some(directory));
+                self.add(if real.starts_with(top) { &real } else { &path }, &real, is_apps);
+            }
+        }
+    }
+
+    fn add_opened(&mut self, opened: &BTreeSet<PathBuf>) {
+        let temporary = std::env::temp_dir();
+        for path in opened.iter().filter(|path| path.is_file()) {
+            if !self.known.insert(path.clone()) {
+                continue;
+            }
+            if has_sqlite_header(path) {
+                self.add(path, path, true);
+            } else if path.starts_with(&self.layout.top) || is_journal(path) {
+                // It is in a directory of code, or part of a database.
+            } else if path.starts_with(&temporary) {
+                self.written.temporary.insert(path.clone());
+            } else if !MACHINE_DIRECTORIES.iter().any(|directory| path.starts_with(directory)) {
+                self.add(path, path, true);
+            }
+        }
+    }
+
+    /// The samples miss brief writes, such as an upload's.
+    fn add_around_databases(&mut self) {
+        let (layout, databases) = (self.layout, &self.written.databases);
+        let mut tops = BTreeSet::new();
+        for file in databases {
+            let own = layout.around_database(file, databases).filter(|_| !file.is_symlink()).map(resolve);
+            tops.extend(own.or_else(|| resolve(file).parent().map(Path::to_owned)));
+            // An app that lives there may also fill the likes of ~/Downloads.
+            if !file.starts_with(&layout.top) {
+                tops.extend(file.ancestors().find(|above| layout.is_home(above)).map(Path::to_owned));
+            }
+        }
+        // In the likes of /var/lib, nearly all changes are those of other programs.
+        tops.retain(|top| !top.starts_with(&layout.top) && (layout.is_home(top) || !layout.is_shared(top)));
+        // The inner ones come first, as they tell more about a file.
+        tops.iter().rev().for_each(|top| self.add_tree(top));
+    }
+
+    fn add_temporary(&mut self) {
+        for (path, found) in files(WalkDir::new(std::env::temp_dir()).max_depth(TEMPORARY_DEPTH), false).0 {
+            let is_apps_user =
+                found.uid() == geteuid().as_raw() || self.samples.users.contains_key(&found.uid());
+            if is_apps_user && !self.known.contains(&path) && is_written_since(&found, self.since) {
+                self.written.temporary.insert(path);
+            }
+        }
+    }
+
+    /// A database that may be another program's counts as a mere file.
+    fn add(&mut self, path: &Path, real: &Path, is_apps: bool) {
         if is_journal(real) || is_own_file(real) {
             return;
         }
-        let name = path.strip_prefix(top).unwrap_or(path).to_owned();
-        if has_sqlite_header(real) {
-            self.databases.insert(name);
-        } else {
-            self.others.insert(name, (real != path).then(|| real.to_owned()));
-        }
+        let is_database = is_apps && has_sqlite_header(real);
+        let list = if is_database { &mut self.written.databases } else { &mut self.written.others };
+        list.insert(path.to_owned());
     }
 }
 
 /// The regular files of a tree that this user can see, and whether there are more.
-fn files(walk: WalkDir) -> (Vec<(PathBuf, Metadata)>, bool) {
-    let mut entries = walk.into_iter().filter_entry(|entry| !is_skipped(entry)).flatten();
+fn files(walk: WalkDir, skips_hidden: bool) -> (Vec<(PathBuf, Metadata)>, bool) {
+    let is_foreign = |entry: &DirEntry| skips_hidden && entry.depth() == 1 && is_hidden(entry.path());
+    let mut entries =
+        walk.into_iter().filter_entry(|entry| !is_foreign(entry) && !is_skipped(entry)).flatten();
     let files = entries.by_ref().take(MAX_ENTRIES).filter(|entry| entry.file_type().is_file());
     let files = files.filter_map(|entry| Some((entry.path().to_owned(), entry.metadata().ok()?))).collect();
     (files, entries.next().is_some())

@@ -53,17 +53,7 @@ pub(super) async fn request(
         let mut stream = TcpStream::connect(address).await.map_err(HealthError::Connect)?;
         let header =
             if mode == ClientAddress::ProxyProtocol { proxy_header(&stream)? } else { String::new() };
-        let fields = match &check.origin {
-            Some((scheme, host)) => {
-                format!("Host: {host}\r\nX-Forwarded-Proto: {scheme}\r\nForwarded: proto={scheme}")
-            }
-            None => format!("Host: {address}"),
-        };
-        let head = format!(
-            "GET {} HTTP/1.1\r\n{fields}\r\nUser-Agent: quire\r\nConnection: close\r\n\r\n",
-            check.path
-        );
-        stream.write_all((header + &head).as_bytes()).await?;
+        stream.write_all((header + &check.request_head(address)).as_bytes()).await?;
         let mut response = BufReader::new(stream.take(MAX_RESPONSE_BYTES));
         read_status(&mut response).await.map(|status| (response, status))
     };

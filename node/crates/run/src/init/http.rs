@@ -1,0 +1,247 @@
+//! Finds out whether a port serves HTTP, and which URL can be its health check.
+//!
+//! The check is a URL, as that needs a 2xx, where a mere path passes with the 400 that Django gives before it runs any of the app.
+//! The home page comes first, as it fails with most errors, which a dedicated endpoint may not. The search is repeated until the
+//! app stops, since a setup wizard is gone once it has been used.
+
+use crate::config::HealthCheck;
+use quire_node_apps::printable;
+use quire_node_apps::probe::PROBE_TIMEOUT;
+use quire_node_local::note;
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
+use std::thread::JoinHandle;
+use std::time::Duration;
+use url::Url;
+
+/// What is tried if the home page doesn't pass.
+const HEALTH_PATHS: [&str; 4] = ["/healthz", "/health", "/api/health", "/up"];
+/// The statuses with which servers refuse a host.
+const WRONG_HOST: [u16; 3] = [400, 403, 421];
+const MAX_REDIRECTS: usize = 4;
+const MAX_RESPONSE_BYTES: u64 = 1 << 20;
+/// A server may listen long before it responds. Its exit ends the wait.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
+/// The interval between searches doubles from the first to the second. Each leaves lines in the app's log.
+const MIN_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_INTERVAL: Duration = Duration::from_secs(4);
+
+/// What a port has served.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum PortService {
+    Other,
+    /// HTTP, but no page has passed. The home page has had this status, if it has responded in time.
+    Http(Option<u16>),
+    /// This URL has passed in the last search.
+    Healthy(Url),
+}
+
+/// The requests to one port.
+pub(super) struct HttpSurvey {
+    /// Dropping it ends them.
+    running: Option<Sender<()>>,
+    thread: JoinHandle<PortService>,
+}
+
+impl HttpSurvey {
+    pub(super) fn start(address: SocketAddr) -> HttpSurvey {
+        let (running, stop) = channel();
+        HttpSurvey { running: Some(running), thread: std::thread::spawn(move || survey(address, &stop)) }
+    }
+
+    /// The errors of an app that is stopping say nothing about its pages.
+    pub(super) fn stop(&mut self) {
+        self.running = None;
+    }
+
+    /// The app must have exited.
+    pub(super) fn finish(mut self) -> PortService {
+        self.stop();
+        self.thread.join().unwrap_or(PortService::Other)
+    }
+}
+
+fn survey(address: SocketAddr, stop: &Receiver<()>) -> PortService {
+    // Redis logs a Host header as an attack, and HTTP/1.0 needs none. Trac closes the connection at OPTIONS.
+    if request(address, "GET / HTTP/1.0\r\nUser-Agent: quire\r\n\r\n", FIRST_RESPONSE_TIMEOUT).is_err() {
+        return PortService::Other;
+    }
+    let (mut service, mut interval) = (PortService::Http(None), MIN_INTERVAL);
+    loop {
+        // Without a response the last result stands: the app may be busy with its user's upload.
+        if let Ok(found) = search(address)
+            && stop.try_recv() == Err(TryRecvError::Empty)
+            && found != service
+        {
+            if let PortService::Healthy(url) = &found {
+                note!("{} passes as a health check", printable(url.as_str()));
+            }
+            service = found;
+        }
+        if stop.recv_timeout(interval) != Err(RecvTimeoutError::Timeout) {
+            return service;
+        }
+        interval = MAX_INTERVAL.min(interval * 2);
+    }
+}
+
+fn search(address: SocketAddr) -> io::Result<PortService> {
+    let home_at = |host: &str| Url::parse(&format!("http://{host}/")).map_err(io::Error::other);
+    let mut home = home_at(&address.to_string())?;
+    let mut page = follow(address, &home)?;
+    if WRONG_HOST.contains(&page.status) {
+        let local = home_at(&format!("localhost:{}", address.port()))?;
+        let other = follow(address, &local)?;
+        if other.status != page.status {
+            (home, page) = (local, other);
+        }
+    }
+    if page.passes() {
+        return Ok(PortService::Healthy(page.url));
+    }
+    // What passes while the home page fails would also pass for a broken release.
+    for path in HEALTH_PATHS.iter().filter(|_| page.status < 500) {
+        home.set_path(path);
+        let endpoint = follow(address, &home)?;
+        if endpoint.passes() {
+            return Ok(PortService::Healthy(endpoint.url));
+        }
+    }
+    Ok(PortService::Http(Some(page.status)))
+}
+
+/// Where redirects have ended.
+struct Page {
+    url: Url,
+    status: u16,
+}
+
+impl Page {
+    fn passes(&self) -> bool {
+        (200..300).contains(&self.status)
+    }
+}
+
+/// Requests a URL as `--health` would. Whatever host a redirect names, the request goes to `address`.
+fn follow(address: SocketAddr, url: &Url) -> io::Result<Page> {
+    let (mut url, mut redirects) = (url.clone(), 0);
+    loop {
+        let check: HealthCheck = url.as_str().parse().map_err(io::Error::other)?;
+        let (status, location) = request(address, &check.request_head(&address.to_string()), PROBE_TIMEOUT)?;
+        let next = location.filter(|_| (300..400).contains(&status)).and_then(|to| redirect(&url, &to));
+        match next {
+            Some(next) if redirects < MAX_REDIRECTS => (url, redirects) = (next, redirects + 1),
+            _ => return Ok(Page { url, status }),
+        }
+    }
+}
+
+/// The target of a redirect, if that is another of the app's pages, or the same page under its public name.
+fn redirect(from: &Url, location: &str) -> Option<Url> {
+    let mut to = from.join(location).ok()?;
+    // A query may have a token, which would expire, and doesn't belong in the file.
+    to.set_query(None);
+    to.set_fragment(None);
+    let is_own = to.host() == from.host() || to.path() == from.path();
+    (is_own && to != *from && to.as_str().parse::<HealthCheck>().is_ok()).then_some(to)
+}
+
+/// Returns the response's status and `Location`.
+fn request(address: SocketAddr, head: &str, timeout: Duration) -> io::Result<(u16, Option<String>)> {
+    let mut stream = TcpStream::connect_timeout(&address, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.write_all(head.as_bytes())?;
+    let mut response = BufReader::new(stream.take(MAX_RESPONSE_BYTES));
+    loop {
+        let (status, location) = read_head(&mut response)?;
+        if status >= 200 {
+            // Only spares the server an error about a closed connection.
+            std::thread::spawn(move || io::copy(&mut response, &mut io::sink()));
+            return Ok((status, location));
+        }
+    }
+}
+
+fn read_head(response: &mut BufReader<impl io::Read>) -> io::Result<(u16, Option<String>)> {
+    let mut protocol = [0; 5];
+    response.read_exact(&mut protocol)?;
+    if protocol != *b"HTTP/" {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    let (mut status, mut location) = (None, None);
+    for line in response.split(b'\n') {
+        let line = line?;
+        let line = String::from_utf8_lossy(line.trim_ascii());
+        if status.is_none() {
+            let code = line.split_ascii_whitespace().nth(1).and_then(|code| code.parse().ok());
+            status = Some(code.ok_or(io::ErrorKind::InvalidData)?);
+        } else if line.is_empty() {
+            break;
+        } else if let Some((name, value)) = line.split_once(':')
+            && name.eq_ignore_ascii_case("location")
+        {
+            location = Some(value.trim().to_owned());
+        }
+    }
+    Ok((status.ok_or(io::ErrorKind::InvalidData)?, location))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::TcpListener;
+
+    /// The result for a server that maps each request's head to the rest of a status line, and further headers.
+    fn search_in(respond: fn(&str) -> &'static str) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let lines = BufReader::new(&stream).lines().map(Result::unwrap);
+                let head = Vec::from_iter(lines.take_while(|line| !line.is_empty())).join("\n");
+                (&stream).write_all(format!("HTTP/1.1 {}\r\n\r\n", respond(&head)).as_bytes()).unwrap();
+            }
+        });
+        match search(address).unwrap() {
+            PortService::Healthy(url) => url.as_str().replace(&address.port().to_string(), "PORT"),
+            other => format!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn the_check_is_the_page_that_the_home_page_leads_to() {
+        assert_eq!(search_in(|_| "103 Early Hints\r\n\r\nHTTP/1.1 200 OK"), "http://127.0.0.1:PORT/");
+        let login =
+            |head: &str| if head.starts_with("GET /login ") { "200" } else { "302\r\nlocation: /login?t=1" };
+        assert_eq!(search_in(login), "http://127.0.0.1:PORT/login");
+        let secure = |head: &str| match head.contains("Host: shop.example\nX-Forwarded-Proto: https") {
+            true => "200",
+            false => "301\r\nLocation: https://shop.example/",
+        };
+        assert_eq!(search_in(secure), "https://shop.example/");
+        let local = |head: &str| if head.contains("Host: localhost") { "200" } else { "400" };
+        assert_eq!(search_in(local), "http://localhost:PORT/");
+    }
+
+    #[test]
+    fn an_endpoint_counts_only_if_the_home_page_has_no_error() {
+        let private = |head: &str| if head.starts_with("GET /up ") { "204" } else { "401" };
+        assert_eq!(search_in(private), "http://127.0.0.1:PORT/up");
+        assert_eq!(
+            search_in(|head| if head.starts_with("GET / ") { "500" } else { "200" }),
+            "Http(Some(500))"
+        );
+    }
+
+    #[test]
+    fn nothing_is_proposed_that_has_not_passed() {
+        assert_eq!(search_in(|_| "400"), "Http(Some(400))");
+        assert_eq!(search_in(|_| "302\r\nLocation: deeper/"), "Http(Some(302))");
+        let foreign = |head: &str| match head.contains("Host: id.example") {
+            true => "200",
+            false => "302\r\nLocation: https://id.example/authorize",
+        };
+        assert_eq!(search_in(foreign), "Http(Some(302))");
+    }
+}
