@@ -30,8 +30,8 @@ pub use bench::{
     BenchWritersArgs, DemoArgs, HostArgs,
 };
 pub use client::{
-    AppAction, AppRevertArgs, ClientArgs, ConfigAction, EventsArgs, LeaderArgs, RemoveArgs, ShellArgs,
-    TxArgs, VerifyArgs,
+    AppAction, AppLogsArgs, AppRevertArgs, ClientArgs, ConfigAction, EventsArgs, LeaderArgs, RemoveArgs,
+    ShellArgs, TxArgs, VerifyArgs,
 };
 pub use common::{ConfirmArgs, DatabaseArgs, RequiredDatabaseArgs};
 pub use data::{

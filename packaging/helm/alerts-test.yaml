@@ -356,6 +356,21 @@ tests:
             exp_annotations:
               summary: The HTTPS certificate of a expires within two weeks.
               runbook_url: docs/alerts.md#quirecertificateexpiring
+  - interval: 1m
+    input_series:
+      - {series: 'quire_job_consecutive_failures{job="quire",instance="a",name="shop.mail"}', values: 0 1 2 0}
+      - {series: 'quire_job_consecutive_failures{job="quire",instance="b",name="shop.mail"}', values: 0 1 2 0}
+      - {series: 'quire_job_consecutive_failures{job="quire",instance="a",name="shop.report"}', values: 0x3}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireJobFailed}
+      - eval_time: 1m
+        alertname: QuireJobFailed
+        exp_alerts:
+          - exp_labels: {job: quire, name: shop.mail, severity: warning, owner: application}
+            exp_annotations:
+              summary: The last run of shop.mail has failed.
+              runbook_url: docs/alerts.md#quirejobfailed
+      - {eval_time: 3m, alertname: QuireJobFailed}
   # Each kind and level that fails `quire status`, in a cluster of its own; and a warning, which fires nothing.
   - interval: 1m
     input_series:

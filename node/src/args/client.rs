@@ -139,6 +139,13 @@ pub enum AppAction {
         #[command(flatten)]
         client: ClientArgs,
     },
+    /// Print the last output of an app, a worker or a job, from all machines.
+    #[command(
+        long_about = "Print the last output of an app, a worker or a job, from all machines: that of its last run on each, \
+        and that of its last failure. For an app, this includes the last failures of its workers and jobs. It needs the \
+        permission `backup`."
+    )]
+    Logs(AppLogsArgs),
     /// Return a --single app's databases and files to a point in time.
     #[command(
         long_about = "Return a --single app's databases and files to a point in time, from the archive. The app stops \
@@ -146,7 +153,7 @@ pub enum AppAction {
     )]
     #[command(after_help = super::help::with_times("Example:\n  quire app revert shop --at -10m"))]
     Revert(AppRevertArgs),
-    /// Stop expecting an app where it no longer runs. Its data stays.
+    /// Stop expecting an app where it no longer runs, or forget a job. Its data stays.
     Remove {
         /// The app, as `quire status` names it.
         #[arg(value_name = "APP")]
@@ -154,6 +161,22 @@ pub enum AppAction {
         #[command(flatten)]
         client: ClientArgs,
     },
+}
+
+/// Flags of `quire app logs`.
+#[derive(Clone, Debug, Args)]
+pub struct AppLogsArgs {
+    /// The app, worker or job, as `quire status` names it.
+    #[arg(value_name = "APP")]
+    pub app: String,
+    /// The id or name of the only node to ask [default: all].
+    #[arg(long, value_name = "NODE")]
+    pub node: Option<String>,
+    /// The most lines of each run.
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 50)]
+    pub lines: usize,
+    #[command(flatten)]
+    pub client: ClientArgs,
 }
 
 /// Flags of `quire app revert`.

@@ -1,5 +1,6 @@
 //! The command line.
 
+mod app_logs;
 mod apps;
 mod archive;
 mod archive_key;

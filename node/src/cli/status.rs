@@ -1,6 +1,7 @@
 //! `quire status`: a cluster's verdict, nodes and databases, as one of its nodes sees them.
 
 mod apps;
+mod jobs;
 
 use super::client::{Client, error_message};
 use super::released;
@@ -37,14 +38,14 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
     if list.verdict.is_none() {
         list = assess_for_earlier_version(&client, &status, &store, list.nodes);
     }
-    let MemberList { nodes, apps, verdict } = list;
+    let MemberList { nodes, apps, jobs, verdict } = list;
     let verdict = verdict.with_context(malformed)?;
     let faults = || verdict.findings.iter().filter(|finding| finding.level > Severity::Warning);
     let (healthy, archive_healthy) = (faults().all(Finding::is_archive), !faults().any(Finding::is_archive));
     if args.json {
         let all = json!({
-            "verdict": verdict, "status": status, "nodes": nodes, "apps": apps, "healthy": healthy,
-            "archive_healthy": archive_healthy,
+            "verdict": verdict, "status": status, "nodes": nodes, "apps": apps, "jobs": jobs,
+            "healthy": healthy, "archive_healthy": archive_healthy,
         });
         println!("{all}");
     } else {
@@ -52,6 +53,7 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
         print_members(&nodes);
         print_databases(&store, &status["store"]["raft"], &nodes);
         apps::lines(&apps, &nodes, &verdict.findings).iter().for_each(|line| println!("{line}"));
+        jobs::lines(&jobs, &nodes).iter().for_each(|line| println!("{line}"));
         let leader = nodes.iter().find(|node| node.leader).and_then(|leader| leader.details.as_ref());
         if let Some(archive) = leader.map_or(&store.archive, |leader| &leader.archive) {
             println!("\n{}", archive_state(archive));

@@ -174,6 +174,12 @@ groups:
         annotations:
           summary: "{{ $labels.app }} is stopped on some nodes."
           runbook_url: docs/alerts.md#quireappinstancemissing
+      - alert: QuireJobFailed
+        expr: max by (namespace, job, name) (quire_job_consecutive_failures) > 0
+        labels: {severity: warning, owner: application}
+        annotations:
+          summary: "The last run of {{ $labels.name }} has failed."
+          runbook_url: docs/alerts.md#quirejobfailed
       - alert: QuireAppStopped
         expr: quire_db_lagging == 1
         for: 1m

@@ -2,6 +2,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 mod deploys;
+mod jobs;
+mod logs;
 mod paths;
 mod processes;
 mod starts;

@@ -16,6 +16,7 @@ const RULES: &[(&str, &str, &[&str])] = &[
     ("POST", "/db/query", &["query"]),
     ("POST", "/db/request", &["query", "execute"]),
     ("GET", "/db/backup", &["backup"]),
+    ("GET", "/apps/logs", &["backup"]),
     ("GET", "/apps/files", &["backup"]),
     ("GET", "/apps/files/download", &["backup"]),
     ("GET", "/db/diff", &["query"]),

@@ -224,6 +224,13 @@ fn each_alert_has_its_metrics_and_a_runbook() {
     let scrape = || get(&test.node(1).http, "/metrics").body;
     test.wait("the app's metrics", || scrape().contains("\nquire_app_running{"));
     test.wait("the proxy's metrics", || scrape().contains("\nquire_proxy_responses_total{"));
+    let _job = Standby::with_flags(
+        &quire_tests::programs().quire,
+        test.node(1),
+        &["--with=counter", "--app=job"],
+        &["true"],
+    );
+    test.wait("the job's metrics", || scrape().contains("\nquire_job_consecutive_failures{"));
     test.wait("the disk's metrics", || scrape().contains("\nquire_disk_free_bytes "));
     let metrics = scrape();
     let read = |name| std::fs::read_to_string(quire_tests::package_file(name)).unwrap();

@@ -30,6 +30,7 @@
 //!  22 Flushed  u8 kind, u8 (0 done, 1 running, 2 failed), string reason
 //!  23 IsConfirmed u8 kind
 //!  24 Heartbeats u8 kind
+//!  25 Output   u8 kind
 //! node → app
 //!   1 Welcome  u8 kind, u8 pipelining (0 unsupported, 1 off, 2 on) + 4 if it can confirm, u16 version, u32 page size,
 //!              u64 node id, u32 commit deadline in ms, u64 max transaction in bytes, u64 WAL limit in bytes,
@@ -56,7 +57,7 @@
 //! In this table, "header" is the wal-index header, as 12 × `u32`.
 //!
 //! Refused has a [`RefusalCode`] and a [`Cause`], both numbered from 0. A node sends a cause or Publishing only if Hello has
-//! flag 64, which earlier nodes ignore. They refuse Claim, Historical, Report, CatchUp, Files and Heartbeats.
+//! flag 64, which earlier nodes ignore. They refuse Claim, Historical, Report, CatchUp, Files, Heartbeats and Output.
 //!
 //! Hello comes first and gets Welcome or Refused. Acquire gets Granted or Refused; Commit and Resolve get Outcome. Part
 //! gets PartAccepted, or a refusing Outcome. Read gets Reached or Refused, and Status gets Status. Release has no
@@ -89,6 +90,8 @@
 //!
 //! With `--single` or `--with`, it opens another such connection, which begins with Heartbeats.
 //! `node/crates/apps/src/heartbeat.rs` defines the JSON of its Reports and Summaries.
+//! The `quire run` of a service or a job also opens one that begins with Output. Its Reports are defined in `output.rs` there,
+//! and may be longer than others. Its Summaries are empty.
 //!
 //! Before it starts its app, `quire run` sends CatchUp instead of Hello. The node responds with a Summary of its progress
 //! twice a second, and closes the connection once it has caught up or its leader has refused it. That JSON is in
@@ -327,6 +330,8 @@ pub enum Request {
     IsConfirmed,
     /// Begins a connection whose Reports are the heartbeats of a `quire run`.
     Heartbeats,
+    /// Begins a connection whose Reports are the last output of the processes of a `quire run`.
+    Output,
     /// Requests the status of the node and the database.
     Status,
     /// Requests the right to run an app that runs on one node at a time.

@@ -10,13 +10,17 @@
 //! | [`claim`] | which node runs a single-instance app |
 //! | [`record`], [`revert`] | which apps should run; the stages of a move and of a revert |
 //! | [`data`] | which node may add or remove a path of an app |
+//! | [`jobs`] | the last run and result of each job |
+//! | [`output`] | which output of an app is kept, and how it is shown |
 
 pub mod claim;
 pub mod data;
 mod differences;
 pub mod health;
 pub mod heartbeat;
+pub mod jobs;
 pub mod machine;
+pub mod output;
 mod phase;
 pub mod probe;
 pub mod record;

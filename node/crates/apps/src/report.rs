@@ -9,6 +9,7 @@
 
 use crate::AppPhase;
 use crate::data::{OtherImports, PathNames, PendingImport};
+use crate::jobs::JobTable;
 use crate::responses::ResponseCounts;
 use crate::startup::AppStartup;
 use crate::status::AppFault;
@@ -379,6 +380,9 @@ pub struct NodeApps {
     /// In a response to another node: the imports that its runners have announced. Nodes up to 0.6.0 send none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub imports: Vec<PendingImport>,
+    /// What the node knows of the cluster's jobs. Nodes up to 0.6.0 send nothing.
+    #[serde(skip_serializing_if = "JobTable::is_empty")]
+    pub jobs: JobTable,
 }
 
 /// A node's response to a [`RunReport`].

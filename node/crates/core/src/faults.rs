@@ -239,6 +239,8 @@ causes! {
     VariablesMissing: App, Ok;
     /// No start of an app has passed on a standby.
     StandbyUntried: App, Ok;
+    /// A job's last run has failed.
+    JobFailed: App, Ok;
 
     /// The archive can't be written or read, or lacks commits.
     ArchiveFailing: Archive, Degraded;

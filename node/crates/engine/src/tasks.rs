@@ -8,6 +8,7 @@ use crate::maintenance::{
     checkpointer, disk, large_txns, leadership, members, progress, repair, seeds, slow_voter,
 };
 use crate::node::Node;
+use crate::node::apps::jobs;
 use crate::runtime::holds;
 use crate::witness;
 use quire_node_core::lifecycle::Lifecycle;
@@ -57,6 +58,7 @@ impl RunningNode {
         running.spawn(slow_voter::watch(node.clone()));
         running.spawn(clocks::run(Arc::downgrade(&node)));
         running.spawn(settings::follow(node.clone()));
+        running.spawn(jobs::keep_stored(node.clone()));
         running.spawn(witness::run(node.clone()));
         running.spawn_once_joined(catch_up::run(node.clone()));
         running.spawn_once_joined(announce::find_moved_members(node.clone()));

@@ -43,6 +43,7 @@ use databases::eject::{Eject, eject_file, warn_of_files};
 use nix::sys::signal::Signal;
 use process::hooks::{self, WriteMode};
 use process::launcher::Launcher;
+use process::output::OutputCapture;
 use process::signals::Signals;
 use process::workers::WorkerManager;
 use quire_node_apps::data::DataKind;
@@ -130,6 +131,10 @@ async fn run_with_node(
     if args.single.is_some() {
         tokio::spawn(process::local_servers::watch(config.data_dir.clone(), args.quiet));
     }
+    // A one-off command keeps the runner's own streams.
+    let own = cluster::identity::describe(args);
+    let mut output =
+        own.is_service.then(|| OutputCapture::start(&own.app, args, &config.data_dir)).transpose()?;
     let waiter = CatchUpWaiter::new(args, &config.data_dir);
     let prepared = tokio::select! {
         signal = signals.next_stop() => Ok(Err(128 + signal as u8)),
@@ -157,6 +162,9 @@ async fn run_with_node(
             }
         }
     };
+    if let Some(output) = &mut output {
+        output.publish().await;
+    }
     // They tell the node that they have stopped.
     if let Some(workers) = workers
         && let Err(error) = spawn_blocking(|| workers.stop()).await?
@@ -174,7 +182,14 @@ async fn run_with_node(
         );
     }
     node.stop().await;
-    code
+    let flushed = match &output {
+        Some(output) => output.flush(&mut signals).await,
+        None => Ok(()),
+    };
+    match code {
+        Ok(0) => flushed.map(|()| 0),
+        code => code,
+    }
 }
 
 /// Starts or finds the node, and links or ejects the databases' paths.

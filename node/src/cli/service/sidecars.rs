@@ -92,7 +92,7 @@ pub(super) fn remove_others(app: &str, kept: &[SidecarPlan]) -> anyhow::Result<(
         remove_unit(&timer_name(&name))?;
         remove_unit(&unit_name(&name))?;
         if is_job {
-            print_line!("removed the job {name}");
+            print_line!("removed the job {name}; once no machine has it, run `quire app remove {name}`");
         } else {
             print_line!("removed the worker {name}; once no machine has it, run `quire app remove {name}`");
         }

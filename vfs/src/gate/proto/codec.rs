@@ -204,6 +204,7 @@ impl Request {
             Request::Status => out.push(8),
             Request::IsConfirmed => out.push(23),
             Request::Heartbeats => out.push(24),
+            Request::Output => out.push(25),
             Request::Claim { app, address } => {
                 out.push(9);
                 put_string(&mut out, app);
@@ -355,6 +356,7 @@ impl Request {
             8 => Request::Status,
             23 => Request::IsConfirmed,
             24 => Request::Heartbeats,
+            25 => Request::Output,
             9 => Request::Claim { app: r.string()?, address: r.string()? },
             10 => {
                 r.zeros(7)?;

@@ -45,6 +45,7 @@ fn request() -> impl Strategy<Value = Request> {
         Just(Request::Status),
         Just(Request::IsConfirmed),
         Just(Request::Heartbeats),
+        Just(Request::Output),
         any::<u64>().prop_map(|token| Request::Confirm { token }),
         any::<(u64, u32)>().prop_map(|(token, wait_ms)| Request::Resume { token, wait_ms }),
         (".{0,80}", ".{0,80}").prop_map(|(app, address)| Request::Claim { app, address }),

@@ -91,6 +91,7 @@ impl Attempts {
             | PeerResponse::Counters(_)
             | PeerResponse::Apps(_)
             | PeerResponse::Placement(_)
+            | PeerResponse::Output(_)
             | PeerResponse::Silence(_)
             | PeerResponse::ArchiveKey(_)
             | PeerResponse::Claim { .. } => Some("malformed response from the leader".into()),

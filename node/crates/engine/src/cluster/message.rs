@@ -8,6 +8,7 @@ use crate::node::names::Profile;
 use crate::node::time_series::Counters;
 use bytes::Bytes;
 use quire_node_apps::data::{FileCounts, PathNames};
+use quire_node_apps::output::{OutputQuery, OutputTail};
 use quire_node_apps::record::{AppDeclaration, OwnListeners};
 use quire_node_apps::revert::RevertStep;
 use quire_node_apps::{NodeApps, Placement};
@@ -237,7 +238,7 @@ pub enum PeerRequest {
     },
 }
 
-/// A request about one app. All but the last are for the leader.
+/// A request about one app. All but the last two are for the leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum AppRequest {
     /// Sets the sender's part of the record; returns the index to wait for.
@@ -273,6 +274,8 @@ pub enum AppRequest {
     Revert(u64, RevertStep),
     /// Has any node forget the departed commands; returns the number of the others as an index.
     Forget,
+    /// Requests the last output that any node has; returns [`PeerResponse::Output`].
+    Output(OutputQuery),
 }
 
 /// A writer whose transaction is open or undecided, under a lease of an earlier term.
@@ -368,6 +371,8 @@ pub enum PeerResponse {
     Apps(Box<NodeApps>),
     /// The response to [`AppRequest::Locate`].
     Placement(Placement),
+    /// The response to [`AppRequest::Output`].
+    Output(Vec<OutputTail>),
     /// The response to [`PeerRequest::ArchiveKey`]: the key's fingerprint, or why there is no key.
     ArchiveKey(Result<String, String>),
     /// The response to [`PeerRequest::Silence`].
@@ -448,7 +453,7 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
-            PeerRequest::App { request: AppRequest::HasFiles(_), .. } => 9,
+            PeerRequest::App { request: AppRequest::HasFiles(_) | AppRequest::Output(_), .. } => 9,
             PeerRequest::App { request: AppRequest::Listens(_), .. } | PeerRequest::ArchiveKey => 8,
             // An earlier leader would store the setting without checking the members' keys.
             PeerRequest::Configure(change) if change.archive().is_some_and(is_encrypted) => 8,

@@ -10,6 +10,7 @@
 //! | `file` | operations on a database's file, for apps that inspect or copy it |
 //! | `flush` | commits that wait for their app's files |
 //! | `lease` | admits a writer, and waits for its lease |
+//! | `output` | the last output of the processes of `quire run` |
 //! | `parts` | large transactions in a session |
 //! | `pipeline` | pipelined commits in a session |
 //! | [`historical`] | read-only connections to a database as of an earlier time |
@@ -29,6 +30,7 @@ mod flush;
 mod heartbeat;
 pub mod historical;
 mod lease;
+mod output;
 pub mod own;
 mod parts;
 mod pipeline;

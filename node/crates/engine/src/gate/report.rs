@@ -74,6 +74,7 @@ async fn respond(node: &Arc<Node>, session: SessionId, mut report: RunReport) ->
         node.apps.add_responses(&report.app, &responses);
     }
     let has_replaced = node.apps.set_runner(session, report.clone());
+    node.observe_job(&report);
     let has_departed = report.ending.is_some() && node.apps.depart(session);
     if has_replaced || has_departed {
         apps::store(node).await;

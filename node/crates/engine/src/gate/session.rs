@@ -242,6 +242,11 @@ pub(crate) async fn run(
             session.node.claims.unbind(id);
             return result;
         }
+        Ok(Request::Output) => {
+            let result = Box::pin(session.serve_output()).await;
+            session.node.output.disconnect(id);
+            return result;
+        }
         Ok(Request::Report(json)) => {
             let result = Box::pin(session.serve_reports(json)).await;
             if session.node.apps.depart(id) {
@@ -388,6 +393,7 @@ impl Session {
                 | Request::Flushed(_)
                 | Request::Report(_)
                 | Request::Heartbeats
+                | Request::Output
                 | Request::CatchUp { .. }
                 | Request::Historical { .. }
                 | Request::Page { .. } => {

@@ -30,6 +30,8 @@ use crate::db::registry::Registry;
 use crate::node::access::Access;
 use crate::node::apps::LocalApps;
 use crate::node::apps::claims::Claims;
+use crate::node::apps::jobs::LocalJobs;
+use crate::node::apps::output::LocalOutput;
 use crate::node::archived::ArchiveState;
 use crate::node::commit_times::CommitTimes;
 use crate::node::confirmed::Confirmations;
@@ -108,6 +110,8 @@ pub struct Node {
     /// The claims of apps that run on one node at a time.
     pub(crate) claims: Claims,
     pub(crate) apps: LocalApps,
+    pub(crate) jobs: LocalJobs,
+    pub(crate) output: LocalOutput,
     deletions: Deletions,
     archive: ArchiveState,
     /// Whether all entries that were in the log at startup are applied.
@@ -192,6 +196,8 @@ impl Node {
             peer: Peer { raft_addr: raft_adv_addr.clone(), http_addr: http_adv_addr.clone() },
             names: MemberNames::load(data_dir, (*node_id, node_name.clone())),
             apps: LocalApps::load(data_dir),
+            jobs: LocalJobs::load(data_dir),
+            output: LocalOutput::default(),
             local_auth: LocalAuth::new(&parts.config, raft.is_initialized()),
             storing_token: Mutex::default(),
             caught_up: AtomicBool::new(false),

@@ -4,6 +4,7 @@ use super::diagnosis::Diagnosis;
 use super::group::GroupGuard;
 use super::launcher::Launcher;
 use super::orphans::{Orphans, send_signal};
+use super::output;
 use super::probe::{self, AwaitedListener};
 use super::signals::{as_stop_signal, forward, is_from_terminal};
 use super::state::InstanceState;
@@ -186,6 +187,7 @@ impl RunningApp {
     pub(super) fn poll_exit(&mut self, node: Option<u32>) -> Option<ExitStatus> {
         self.orphans.update(&[self.child.id(), node]);
         if let Some(status) = self.state.status.filter(|_| self.orphans.is_empty()) {
+            output::record_status(status, self.state.was_stopped(self.stop_timeout));
             self.diagnosis.conclude(status);
             return Some(status);
         }

@@ -7,6 +7,7 @@
 use super::deployment::{self, Deployment, DeploymentState};
 use super::diagnosis::{Diagnosis, ExpectedSetup};
 use super::hooks::{self, WriteMode};
+use super::output;
 use crate::cluster::identity;
 use crate::config::RunConfig;
 use crate::databases::directory::{AppDirectory, POLL_INTERVAL};
@@ -196,6 +197,7 @@ impl<'a> Launcher<'a> {
         // The list is colon-separated, so paths with a colon are omitted.
         let listed = links.iter().filter(|link| std::env::join_paths([link]).is_ok());
         command.env(LINKS_VARIABLE, std::env::join_paths(listed)?);
+        output::capture(command.as_std_mut(), output::source_of(self.args)).context("can't start the app")?;
         if let Some(group) = group {
             command.process_group(group);
         }

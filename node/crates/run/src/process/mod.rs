@@ -10,6 +10,7 @@
 //! | `child`, `group`, `signals` | one run of the app |
 //! | `state`, `orphans` | why a run ends, and the processes that the app leaves behind |
 //! | `launcher`, `diagnosis` | start the app, and explain why it can't write |
+//! | `output` | keeps the last output of the app, for `quire app logs` |
 //! | `deployment`, `pin` | the working directory and the environment of each start |
 //! | `marker`, `warm_up` | the files in which a machine remembers something of an app |
 //! | `local_servers` | names a server beside the app, whose state a failover loses |
@@ -28,6 +29,7 @@ pub(crate) mod launcher;
 pub(crate) mod local_servers;
 mod marker;
 pub(crate) mod orphans;
+pub(crate) mod output;
 mod pin;
 mod probe;
 pub(crate) mod program;

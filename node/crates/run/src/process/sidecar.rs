@@ -6,6 +6,7 @@ use super::deployment::{self, Deployment};
 use super::driver::{BACKOFF_RESET_UPTIME, ending_of, notify_standby};
 use super::hooks;
 use super::launcher::Launcher;
+use super::output::{self, OutputCapture};
 use super::signals::{Signals, as_stop_signal};
 use super::state::exit_code;
 use crate::cluster::banner::Banner;
@@ -119,14 +120,19 @@ pub(crate) async fn run(args: &RunConfig, app: &str, config: &Config) -> anyhow:
     let banner = Banner::new(&RunConfig { quiet: true, ..args.clone() }, &config.data_dir);
     let reporting =
         Reporting::start(config.data_dir.join("db").join(SOCKET), report.subscribe(), banner, None).await;
+    let mut output = OutputCapture::start(&report.borrow().app, args, &config.data_dir)?;
     let heartbeats = Heartbeats::start(&config.data_dir, first);
     let sidecar =
         Sidecar { args, config, app, heartbeats, report, relay: relay.as_ref().map(Relay::variable) };
     relay.into_iter().for_each(|relay| drop(tokio::spawn(relay.run())));
-    let ended = Box::pin(sidecar.supervise(&mut signals)).await;
+    let mut ended = Box::pin(sidecar.supervise(&mut signals)).await;
+    if let (Err(error), Ok((_, 0))) = (output.flush(&mut signals).await, &ended) {
+        ended = Err(error);
+    }
     if let Err(error) = &ended {
         sidecar.record_exit(Duration::ZERO, true, files::describe(error));
     }
+    output.publish().await;
     let ending = ended.as_ref().map_or(Ending::Failed, |(ending, _)| *ending);
     sidecar.report.send_modify(|report| report.ending = Some(ending));
     reporting.finish().await;
@@ -147,10 +153,11 @@ impl Sidecar<'_> {
             self.heartbeats.update(|next| next.claim = None);
             let (failed, reason) = match exit {
                 Ok(SidecarExit { status, signal: Some(signal), interruption }) => {
-                    return Ok((
-                        ending_of(signal),
-                        exit_code(status).max((interruption.is_some() && !is_worker).into()),
-                    ));
+                    let code = exit_code(status).max((interruption.is_some() && !is_worker).into());
+                    if code != 0 && !is_worker {
+                        self.record_exit(began.elapsed(), true, format!("it was stopped by {signal}"));
+                    }
+                    return Ok((ending_of(signal), code));
                 }
                 Ok(SidecarExit { interruption: Some(why), .. }) if is_worker => (false, why),
                 Ok(SidecarExit { interruption: Some(why), .. }) => {
@@ -183,13 +190,12 @@ impl Sidecar<'_> {
     }
 
     fn record_exit(&self, uptime: Duration, failed: bool, reason: String) {
-        let exit = ExitRecord {
-            time: unix_millis(),
-            uptime_ms: uptime.as_millis() as u64,
-            failed,
-            reason,
-            ..ExitRecord::default()
-        };
+        let (time, since) = (unix_millis(), self.report.borrow().since);
+        // The start identifies a job's run. That of a worker outlasts its exits with 0.
+        let since = since.filter(|_| !self.args.restart);
+        let uptime_ms = since.map_or(uptime.as_millis() as u64, |since| time.saturating_sub(since));
+        let exit = ExitRecord { time, uptime_ms, failed, reason, ..ExitRecord::default() };
+        output::record_exit(&exit);
         self.report.send_modify(|report| {
             (report.since, report.phase) =
                 (None, Some(if failed { AppPhase::Restarting } else { AppPhase::Standby }));

@@ -24,7 +24,10 @@ const JOB_CONTROL: [Signal; 5] =
 const KEYS: [Signal; 2] = [Signal::SIGINT, Signal::SIGQUIT];
 
 /// The signals that are forwarded to the app, by number.
-pub(crate) struct Signals(SignalQueue);
+pub(crate) struct Signals {
+    queue: SignalQueue,
+    was_asked_to_stop: bool,
+}
 
 impl Signals {
     pub(crate) fn new() -> std::io::Result<Signals> {
@@ -36,11 +39,18 @@ impl Signals {
             // An emulator may reserve real-time signals.
             let _ = queue.add(number);
         }
-        Ok(Signals(queue))
+        Ok(Signals { queue, was_asked_to_stop: false })
     }
 
     pub(crate) async fn next(&mut self) -> i32 {
-        self.0.next().await
+        let number = self.queue.next().await;
+        self.was_asked_to_stop |= as_stop_signal(number).is_some();
+        number
+    }
+
+    /// Whether a signal that asks a program to stop has arrived.
+    pub(crate) fn was_asked_to_stop(&self) -> bool {
+        self.was_asked_to_stop
     }
 
     /// The next signal that asks a program to stop. For a service, SIGHUP is a reload.

@@ -73,6 +73,11 @@ impl InstanceState {
         self.stop_request.filter(is_stop).map(|request| request.signal)
     }
 
+    /// Whether the app was told to end, by this runner or by the user.
+    pub(crate) fn was_stopped(&self, timeout: Duration) -> bool {
+        self.is_terminated || self.stop_request(timeout).is_some()
+    }
+
     /// The signal for the orphans, if they must stop.
     pub(crate) fn orphan_signal(&self, timeout: Duration, is_at_terminal: bool) -> Option<Signal> {
         let has_failed = !self.status?.success() && !is_at_terminal;

@@ -3,6 +3,7 @@
 use super::common::{Api, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::{Params, body};
+use crate::health::survey::{PROBE_TIMEOUT, survey};
 use axum::extract::State;
 use axum::http::StatusCode;
 use quire_node_apps::record::AppRecord;
@@ -34,8 +35,9 @@ pub(super) async fn move_app(State(api): ApiState, params: Params) -> HttpResult
     let [from, to] = [ended.from, ended.to].map(|end| node.label(end.node));
     if let Some(why) = ended.error {
         let message = format!(
-            "{app} has failed on node {to}, and was sent back to node {from}: {why}. See the output of its `quire run` \
-             on node {to}; for an installed service, run `journalctl -u {}` there",
+            "{app} has failed on node {to}, and was sent back to node {from}: {why}. See its output with \
+             `quire app logs {}`, or for an installed service with `journalctl -u {}` on node {to}",
+            quoted(app),
             quoted(&format!("quire-{app}"))
         );
         return Err(Refused(StatusCode::CONFLICT, message));
@@ -54,7 +56,17 @@ pub(super) async fn find<'a>(api: &Api, params: &'a Params) -> Result<(&'a str, 
 }
 
 pub(super) async fn remove(State(api): ApiState, params: Params) -> HttpResult {
-    let (node, (app, _)) = (&api.node, find(&api, &params).await?);
-    let running: Vec<_> = apps::remove(node, app).await?.into_iter().map(|id| node.label(id)).collect();
+    let (node, app) = (&api.node, app(&params)?);
+    // This node may not know of a job's first run yet.
+    Box::pin(survey(node, PROBE_TIMEOUT)).await;
+    let running = match find(&api, &params).await {
+        Ok(_) => apps::remove(node, app).await?,
+        Err(Refused(StatusCode::NOT_FOUND, _)) if node.remove_jobs(app) => Vec::new(),
+        Err(refused) => return Err(refused),
+    };
+    if running.is_empty() {
+        node.remove_jobs(app);
+    }
+    let running: Vec<_> = running.into_iter().map(|id| node.label(id)).collect();
     Ok(body(&json!({ "app": app, "running": running }), false))
 }

@@ -288,7 +288,7 @@ fn route_permissions(method: &Method, path: &str) -> &'static [&'static str] {
         "/db/execute" | "/db/create" | "/db/drop" | "/db/load/rows" => &["execute"],
         "/db/query" | "/db/diff" | "/db/changes" | "/outcome" => &["query"],
         "/db/request" | "/db/revert/rows" => &["query", "execute"],
-        "/db/backup" | "/apps/files" | "/apps/files/download" => &["backup"],
+        "/db/backup" | "/apps/files" | "/apps/files/download" | "/apps/logs" => &["backup"],
         "/db/load" | "/db/revert" | "/db/revert/tables" | "/db/revert/tables/preview" | "/boot" => &["load"],
         "/apps/revert" => &["backup", "load"],
         "/snapshot" | "/reap" => &["snapshot"],

@@ -10,6 +10,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use quire_node_apps::jobs::JobStatus;
 use quire_node_apps::responses::{RESPONSE_BOUNDS, RESPONSE_CLASSES};
 use quire_node_apps::{AppState, AppStatus};
 use quire_node_archive::url::without_credentials;
@@ -251,6 +252,23 @@ fn app_gauges(statuses: &[AppStatus]) -> Vec<Family> {
     ]
 }
 
+/// The last runs of the whole cluster's jobs. The label isn't `job`, as Prometheus sets that.
+fn job_gauges(evaluations: &Evaluations) -> Vec<Family> {
+    let latest = evaluations.borrow().clone();
+    let jobs = latest.as_ref().map_or(&[][..], |latest| &latest.list.jobs);
+    let each = |name, help, of: fn(&JobStatus) -> Option<f64>| {
+        gauges(name, help, "name", jobs.iter().filter_map(|job| Some((escape_label(&job.name), of(job)?))))
+    };
+    vec![
+        each("quire_job_consecutive_failures", "Runs that have failed since the last success.", |job| {
+            Some(job.failures as f64)
+        }),
+        each("quire_job_last_success_timestamp_seconds", "When a run last succeeded.", |job| {
+            Some((job.last_success? / 1000) as f64)
+        }),
+    ]
+}
+
 /// Counts the verdict's findings. Each pair of labels that can occur always has a sample.
 fn findings(evaluations: &Evaluations) -> Family {
     let mut counts = BTreeMap::new();
@@ -273,6 +291,7 @@ async fn collect_all(api: &Api) -> Vec<Family> {
     // Without apps, a scrape costs no request to other members.
     let asks = api.node.raft_status().state == ServerState::Leader && !api.node.app_records().is_empty();
     all.extend(app_gauges(&if asks { apps::statuses(&api.node).await } else { Vec::new() }));
+    all.extend(job_gauges(&api.evaluations));
     all
 }
 

@@ -16,6 +16,7 @@
 //! | `/apps/move`, `/apps/remove` | POST | moves the app `app=NAME` to another node; forgets it |
 //! | `/apps/revert` | POST | returns an app's databases and files to an earlier state, see `revert_app` |
 //! | `/apps/files`, `/apps/files/download` | GET | lists and sends an app's files, see `files` |
+//! | `/apps/logs` | GET | the last output of an app, a worker or a job, see `logs` |
 //! | `/config` | GET, POST | the cluster's settings, see `settings` |
 //! | `/events`, `/notify` | GET, POST | what has happened; a test notification. See `events` |
 //! | `/metrics`, `/debug/vars` | GET | metrics, for Prometheus and as JSON |
@@ -58,6 +59,7 @@ pub mod fuzzing;
 mod grant;
 mod live;
 pub(crate) mod load;
+pub mod logs;
 pub(crate) mod members;
 pub(crate) mod metrics;
 pub(crate) mod middleware;
@@ -120,6 +122,7 @@ fn routes(api: Arc<Api>) -> Router {
         .route("/apps/move", post(apps::move_app))
         .route("/apps/remove", post(apps::remove))
         .route("/apps/revert", post(revert_app::revert))
+        .route("/apps/logs", get(logs::get))
         .route("/apps/files", get(files::list))
         .route("/apps/files/download", get(files::download))
         .route("/config", get(settings::get).post(settings::set))

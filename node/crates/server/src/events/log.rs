@@ -25,6 +25,7 @@ pub enum EventKind {
     AppMove,
     AppFailover,
     AppFailure,
+    JobFailure,
     Fault,
     FaultEnd,
     Restore,

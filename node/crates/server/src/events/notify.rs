@@ -1,4 +1,4 @@
-//! `--notify`: posts a message when the verdict gets worse, when it recovers, and when an app fails over.
+//! `--notify`: posts a message when the verdict gets worse, when it recovers, when an app fails over, and when a job fails.
 //!
 //! Of the members that reach each other, one sends: the leader if it has a URL. So does each part of a partitioned
 //! cluster. After a delivery, the sender records what the receiver now knows ([`Notified`]) as an event, so that the next
@@ -6,6 +6,7 @@
 
 use super::EventStore;
 use super::log::{EventKind, EventLog, NewEvent, StoredEvent};
+use super::observe::JOB_PREFIX;
 use super::tracker::FaultTracker;
 use crate::health::responses::{Member, MemberList};
 use crate::health::{FaultCause, Finding, FindingId, Severity};
@@ -48,6 +49,9 @@ struct Notified {
     faults: BTreeSet<FindingId>,
     /// The sequence number of the last failover.
     failover: u64,
+    /// The same for the last failure of a job. Versions up to 0.6.0 lack this key.
+    #[serde(default)]
+    job_failure: u64,
 }
 
 impl Notified {
@@ -87,9 +91,17 @@ impl DueMessage {
         let latest = log.latest(SUBJECT);
         let deliveries = log.events().iter().filter_map(Notified::of);
         // An isolated node may deliver last, without knowing of the failovers that others have reported.
-        let last = deliveries
-            .reduce(|earlier, later| Notified { failover: earlier.failover.max(later.failover), ..later });
-        let last = last.unwrap_or(Notified { level: Severity::Ok, faults: BTreeSet::new(), failover: 0 });
+        let last = deliveries.reduce(|earlier, later| Notified {
+            failover: earlier.failover.max(later.failover),
+            job_failure: earlier.job_failure.max(later.job_failure),
+            ..later
+        });
+        let last = last.unwrap_or(Notified {
+            level: Severity::Ok,
+            faults: BTreeSet::new(),
+            failover: 0,
+            job_failure: 0,
+        });
         let recent = || log.events().iter().filter(|event| age(event) < DAMPING_WINDOW);
         let doublings = recent().filter(|event| event.subject == SUBJECT).count() / 2;
         let damping = HOLD_TIME * (1 << doublings.min(MAX_DOUBLINGS));
@@ -97,6 +109,10 @@ impl DueMessage {
         let failovers =
             recent().filter(|it| it.kind == EventKind::AppFailover && it.sequence > last.failover);
         let failovers = Vec::from_iter(failovers);
+        // A node of 0.6.0 or earlier passes such an event on without its kind.
+        let (known_jobs, failed_jobs): (Vec<_>, Vec<_>) = recent()
+            .filter(|it| it.subject.starts_with(JOB_PREFIX))
+            .partition(|it| it.sequence <= last.job_failure);
         let lasting = || faults.lasting(HOLD_TIME).map(|fault| &fault.finding);
         let is_worse = lasting().any(|finding| finding.level > last.level);
         // While a recovery is damped, the last message's level must not hide other faults.
@@ -110,14 +126,20 @@ impl DueMessage {
         // A failover is urgent, unless it continues an incident.
         let is_first_failover = !failovers.is_empty()
             && recent().all(|it| it.kind != EventKind::AppFailover || it.sequence > last.failover);
+        let has_new_job = failed_jobs.iter().any(|new| known_jobs.iter().all(|it| it.subject != new.subject));
         let has_waited = |time| latest.is_none_or(|event| age(event) >= time);
-        if !(is_worse
+        let has_changed = is_worse
             || is_better
             || is_first_failover
             || has_waited(HOLD_TIME) && further_faults().any(is_new)
-            || has_waited(damping) && (further_faults().next().is_some() || !failovers.is_empty()))
-        {
-            return None;
+            || has_waited(damping) && (further_faults().next().is_some() || !failovers.is_empty());
+        let job_failure = failed_jobs.last().map_or(last.job_failure, |event| event.sequence);
+        let job_lines = failed_jobs.iter().map(|event| &event.message);
+        if !has_changed {
+            let is_due = has_new_job || has_waited(damping) && !failed_jobs.is_empty();
+            // It says nothing of the cluster, whose faults are still due at their own times.
+            let (lines, state) = (job_lines.cloned().collect(), Notified { job_failure, ..last });
+            return is_due.then_some(DueMessage { headline: "a job has failed", lines, state });
         }
 
         let headline = match verdict.level {
@@ -133,11 +155,12 @@ impl DueMessage {
             .iter()
             .filter(|it| it.level > Severity::Ok && !verdict.summary.contains(&it.message));
         let lines = failovers.iter().map(|event| &event.message).chain([&verdict.summary]);
-        let lines = lines.chain(others.map(|finding| &finding.message)).cloned().collect();
+        let lines = lines.chain(others.map(|finding| &finding.message)).chain(job_lines).cloned().collect();
         let state = Notified {
             level: verdict.level,
             faults: faults.lasting(Duration::ZERO).take(MAX_FAULTS).map(|fault| fault.finding.id()).collect(),
             failover: failovers.last().map_or(last.failover, |event| event.sequence),
+            job_failure,
         };
         Some(DueMessage { headline, lines, state })
     }
@@ -196,7 +219,8 @@ fn client(node: &Node) -> Option<WebhookClient> {
 
 /// Sends a test message, and returns the receiver's host. `None` if this node has no URL.
 pub(crate) async fn send_test(node: &Node) -> Option<Result<String, String>> {
-    let (client, lines) = (client(node)?, ["Faults, recoveries and failovers will be reported here.".into()]);
+    let (client, lines) =
+        (client(node)?, ["Faults, recoveries, failovers and failed jobs will be reported here.".into()]);
     let origin = client.origin();
     let sent = post(client, payload(&node.config().node_name, Severity::Ok, "this is a test", &lines)).await;
     if let Err(why) = sent.unwrap_or_else(aborted) {

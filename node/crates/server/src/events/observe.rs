@@ -11,10 +11,12 @@
 //! | `move/APP` | the move's id, and whether it has failed | |
 //! | `app/APP`, without `--single` `app/APP/ID` | the node's id, the start time by its clock, and whether the event is hidden | |
 //! | `exit/APP/ID` | the time of the last failure | |
+//! | `job/JOB` | the node's id and the start time of the last failure | |
 //! | `fault/FAULT` | as for `quorum/ID` | |
 
 use super::log::{EventKind, EventLog, NewEvent, StoredEvent};
 use super::tracker::{FaultTracker, TrackedFault};
+use crate::health::jobs::describe_failure;
 use crate::health::responses::{MemberList, label_of};
 use crate::health::{FaultCause, FindingId, Severity};
 use quire_node_apps::record::AppRecords;
@@ -30,8 +32,10 @@ use std::time::Duration;
 const MIN_FAULT_DURATION: Duration = Duration::from_secs(10);
 /// The most faults that are recorded as open. All replicas of a node may fail at once.
 const MAX_OPEN_FAULTS: usize = 50;
-/// How long a crash loop doesn't repeat a failure with the same reason.
+/// How long a crash loop, or a job that keeps failing, doesn't repeat a failure with the same reason.
 const REPEAT_FAILURE_MILLIS: u64 = 3_600_000;
+/// The subject of a job's failure is this prefix and the job's name.
+pub(super) const JOB_PREFIX: &str = "job/";
 const STARTED: &str = "started";
 const STOPPING: &str = "stopping";
 
@@ -66,7 +70,14 @@ impl Observer<'_> {
         let is_confirmed = self.list.verdict.as_ref().is_some_and(|verdict| verdict.level < Severity::Down);
         let leads = self.list.nodes.iter().any(|member| member.leader && member.id == self.node);
         if self.term.is_some() && leads && is_confirmed {
-            steps.extend([Self::members, Self::cluster, Self::moves, Self::apps, Self::cluster_faults]);
+            steps.extend([
+                Self::members,
+                Self::cluster,
+                Self::moves,
+                Self::apps,
+                Self::jobs,
+                Self::cluster_faults,
+            ]);
         }
         let mut has_recorded = false;
         for step in steps {
@@ -175,6 +186,30 @@ impl Observer<'_> {
                 }
             }
             events.extend(self.app_start(log, app));
+        }
+        events
+    }
+
+    fn jobs(&self, log: &EventLog) -> Vec<NewEvent> {
+        let mut events = Vec::new();
+        for job in &self.list.jobs {
+            let Some(run) = job.failure() else { continue };
+            let (subject, time) =
+                (format!("{JOB_PREFIX}{}", job.name), run.ended.unwrap_or(run.start.started));
+            let state = format!("{} {}", run.start.node, run.start.started);
+            let event = NewEvent::new(EventKind::JobFailure, &subject, state).saying(describe_failure(
+                job,
+                run,
+                &self.list.nodes,
+            ));
+            let is_repeated = |latest: &StoredEvent| {
+                let has_succeeded_since = job.last_success.is_some_and(|success| success > latest.time);
+                let is_recent = time.abs_diff(latest.time) < REPEAT_FAILURE_MILLIS;
+                latest.message == event.message && is_recent && !has_succeeded_since
+            };
+            if !log.latest(&subject).is_some_and(is_repeated) {
+                events.push(if let Some(ended) = run.ended { event.at(ended) } else { event });
+            }
         }
         events
     }

@@ -134,6 +134,27 @@ fn a_lost_machine_is_one_message_and_its_return_another() {
     assert_eq!(cluster.story(), ["node c is down", failover, "node c is back"]);
 }
 
+#[test]
+fn a_job_that_keeps_failing_is_reported_once_an_hour() {
+    let mut cluster = Cluster::new();
+    let fail = |cluster: &mut Cluster, name: &str| {
+        let (now, apps) = (cluster.millis, &mut cluster.members[2]["details"]["apps"]);
+        let last =
+            json!({ "node": "3", "started": now, "ended": now, "failed": true, "result": "exit status: 1" });
+        apps["jobs"][name] = json!({ "version": [now, 3], "job": { "name": name, "last": last } });
+        cluster.run(60);
+    };
+    (0..59).for_each(|_| fail(&mut cluster, "mail"));
+    assert_eq!(cluster.sent, ["a job has failed"]);
+    assert_eq!(cluster.story(), ["job mail has failed on node c: exit status: 1"]);
+    assert_eq!(cluster.list().verdict.unwrap().level, Severity::Ok);
+    fail(&mut cluster, "report");
+    assert_eq!(cluster.sent.len(), 2);
+    fail(&mut cluster, "mail");
+    cluster.run(7200);
+    assert_eq!((cluster.sent.len(), cluster.story().len()), (3, 3));
+}
+
 /// Regression: the sender took the age of another node's events from its own clock.
 #[test]
 fn failovers_are_sent_and_damped_whatever_the_senders_clock_says() {

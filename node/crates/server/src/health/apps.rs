@@ -18,7 +18,10 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
     let labels = |ids: &[String]| Vec::from_iter(ids.iter().map(|id| label_of(members, id))).join(", ");
     let see_output = app.exits.first().map_or("See the output of its `quire run`".into(), |exit| {
         let (node, why) = (label_of(members, &exit.node), &exit.item.reason);
-        format!("See its output on node {node}, where it last exited ({why})")
+        format!(
+            "See its output on node {node}, where it last exited ({why}): `quire app logs {}`",
+            quoted(name)
+        )
     });
     let restart = match members.iter().any(|member| member.leader) {
         true => format!("Start its `quire run`, or, if that is gone for good, run `quire app remove {name}`"),
@@ -78,7 +81,10 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
         findings.push(lost_standby(CommandTooOld, "needs a newer Quire", too_old).advise(advice));
     }
     if !app.failed_starts.is_empty() {
-        let advice = format!("Fix that, then try `quire app move {name} --to NODE`");
+        let advice = format!(
+            "See `quire app logs {}`. Fix that, then try `quire app move {name} --to NODE`",
+            quoted(name)
+        );
         findings
             .push(lost_standby(AppFailedToStart, "has failed to start", &app.failed_starts).advise(&advice));
     }

@@ -7,6 +7,7 @@
 
 pub(crate) mod apps;
 pub(crate) mod headroom;
+pub(crate) mod jobs;
 pub mod monitor;
 pub mod readiness;
 pub mod responses;
@@ -17,6 +18,7 @@ mod witness;
 
 pub use quire_node_core::faults::{FaultCause, FaultKind, Severity};
 
+use quire_node_apps::jobs::JobStatus;
 use quire_node_apps::record::AppRecords;
 use quire_node_apps::{AppStatus, printable, statuses};
 use quire_node_core::witness::WitnessStatus;
@@ -153,20 +155,22 @@ impl Finding {
     }
 }
 
-/// Completes the list of all members with their lags, their apps and the verdict.
+/// Completes the list of all members with their lags, their apps and jobs, and the verdict.
 pub fn assess(view: &RaftView, mut nodes: Vec<Member>) -> MemberList {
     let committed = reports(&nodes).filter_map(|(_, report)| report.commit_index).max();
     for member in &mut nodes {
         let applied = member.details.as_ref().and_then(|report| report.applied_index);
         member.lag = committed.zip(applied).map(|(committed, applied)| committed.saturating_sub(applied));
     }
-    let apps = reports(&nodes)
-        .filter_map(|(member, report)| member.id.parse::<NodeId>().ok().zip(report.apps.clone()));
-    let apps = statuses(&apps.collect(), &view.records);
-    MemberList { verdict: Some(verdict(view, &nodes, &apps)), nodes, apps }
+    let reported = reports(&nodes)
+        .filter_map(|(member, report)| member.id.parse::<NodeId>().ok().zip(report.apps.clone()))
+        .collect();
+    let apps = statuses(&reported, &view.records);
+    let jobs = quire_node_apps::jobs::statuses(&reported, &apps);
+    MemberList { verdict: Some(verdict(view, &nodes, &apps, &jobs)), nodes, apps, jobs }
 }
 
-fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVerdict {
+fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus], jobs: &[JobStatus]) -> HealthVerdict {
     let mut findings = Vec::from_iter(witness::no_takeover(view, members).or_else(|| quorum(view, members)));
     let down = unreachable(view, members);
     let absent = match witness::missing_vote(view, members) {
@@ -186,6 +190,7 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVer
     let cut_links = check_links(members, &mut findings);
     check_checksums(members, &mut findings);
     apps.iter().for_each(|app| apps::check(app, members, &mut findings));
+    findings.extend(jobs.iter().filter_map(|job| jobs::check(job, members)));
     check_archive(members, &mut findings);
     findings.extend(reports(members).find_map(|(_, report)| kept_key(report)));
     let has_witness = witness::check_ready(view, members, &mut findings);

@@ -5,6 +5,7 @@
 
 use super::HealthVerdict;
 use quire_node_apps::AppStatus;
+use quire_node_apps::jobs::JobStatus;
 use quire_node_engine::cluster::report::MemberReport;
 use quire_node_engine::db::database::DatabaseStatus;
 use quire_node_engine::node::archived::ArchiveStatus;
@@ -25,6 +26,9 @@ pub struct MemberList {
     /// The apps that they run.
     #[serde(default)]
     pub apps: Vec<AppStatus>,
+    /// The apps' jobs. Versions up to 0.6.0 send none.
+    #[serde(default)]
+    pub jobs: Vec<JobStatus>,
     /// `None` from earlier versions.
     pub verdict: Option<HealthVerdict>,
 }

@@ -32,7 +32,8 @@ enum ProbeError {
     TimedOut { address: String, timeout: Duration },
 }
 
-/// All members with their reports, the cluster's apps, and this node's verdict.
+/// All members with their reports, the cluster's apps, and this node's verdict. The node also learns of the
+/// jobs that have run on the other members.
 pub(crate) async fn survey(node: &Arc<Node>, timeout: Duration) -> MemberList {
     let peers = node.raft_status().peers;
     let probes = join_all(peers.iter().map(|(id, peer)| probe(node, *id, peer, true, timeout)));
@@ -55,6 +56,7 @@ pub(crate) async fn survey(node: &Arc<Node>, timeout: Duration) -> MemberList {
         join_all(probes).await;
     }
     relabel(node, &mut members);
+    node.merge_jobs(members.iter().filter_map(|it| Some(&it.details.as_ref()?.apps.as_ref()?.jobs)));
     // A joining node serves as soon as it has a leader.
     let serves = is_confirmed && node.lifecycle().grants_leases();
     let restoring = node.restoring.borrow().as_ref().map(|what| format!("has no cluster yet: {what}"));

@@ -6,6 +6,7 @@
 pub mod claims;
 pub mod evacuation;
 pub mod moves;
+pub mod output;
 pub mod revert;
 
 use super::client::{LeaderError, ServeLocally as _, attempt, call, call_leader};
@@ -127,6 +128,7 @@ pub(super) async fn handle(
             .await
         }
         AppRequest::Revert(id, step) => revert::serve(node, app, id, step).await,
+        AppRequest::Output(query) => Ok(output::serve(node, from, app, &query)),
         AppRequest::Forget => {
             if node.apps.forget(|old| old.app == app) {
                 store(node).await;

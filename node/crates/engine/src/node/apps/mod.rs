@@ -5,6 +5,8 @@
 //! If it can't be read, the node starts without them.
 
 pub(crate) mod claims;
+pub(crate) mod jobs;
+pub(crate) mod output;
 
 use super::Node;
 use crate::runtime::clock;
@@ -239,7 +241,16 @@ impl Node {
         let version = Some(env!("CARGO_PKG_VERSION").into());
         let time = clock::unix_millis();
         let started = time.saturating_sub(clock::since(self.started_at).as_millis() as u64);
-        NodeApps { time, started, runs, claims, departed, version, imports: Vec::new() }
+        NodeApps {
+            time,
+            started,
+            runs,
+            claims,
+            departed,
+            version,
+            imports: Vec::new(),
+            jobs: self.jobs.table(),
+        }
     }
 
     /// The status of the apps that must run on this node, which are those without `--single`.

@@ -4,7 +4,7 @@ use super::{BACKOFF_RESET_UPTIME, Driver, HANDOVER_DELAY, Start, Task, TaskResul
 use crate::cluster::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF};
 use crate::process::child::RunningApp;
 use crate::process::deployment::DeploymentState;
-use crate::process::sidecar;
+use crate::process::{output, sidecar};
 use quire_node_apps::health::ProbeHistory;
 use quire_node_apps::machine::{AppEffect, AppEvent, AppExit, OVERDUE_AFTER, SpawnedApp, StartOutcome};
 use quire_node_apps::{Ending, ExitCause, ExitRecord};
@@ -238,6 +238,7 @@ impl<'a> Driver<'a> {
         };
         let (uptime_ms, failed) = (uptime.as_millis() as u64, outcome != StartOutcome::Stopped);
         let exit = ExitRecord { time: unix_millis(), uptime_ms, failed, cause, reason, remedy: None };
+        output::record_exit(&exit);
         self.update_report(|report| report.record_exit(exit));
     }
 }

@@ -1,0 +1,181 @@
+//! `quire app logs`: the output of apps, workers and jobs can be read on any node, and still reaches its destination.
+
+use super::*;
+use quire_tests::terminal::Terminal;
+use std::io::Read as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::process::Stdio;
+
+/// Prints its secret, and then fails or stays.
+const TALKER: &str = r#"
+echo "started in ${PWD##*/}"
+printf '\033[31mno module s3cret\033[0m\033[2J\n' >&2
+[ -e broken ] && exit 3
+exec sleep 600"#;
+
+impl Site {
+    /// A `quire run` on a node, whose streams the test chooses.
+    pub(super) fn run_command(&self, node: u64, flags: &[&str], script: &str) -> Command {
+        let mut command = Command::new(&programs().quire);
+        command.args(["run", "--quiet", "--data-dir"]).arg(&self.test.node(node).dir).args(flags);
+        command.args(["--", "sh", "-c", script]).current_dir(self.file(node, "")).stdin(Stdio::null());
+        command.env("XDG_CACHE_HOME", self.test.dir.path().join("cache"));
+        command
+    }
+
+    /// Waits until `quire app logs` on a node prints this text, and returns all that it prints.
+    pub(super) fn wait_logs(&self, node: u64, words: &[&str], text: &str) -> String {
+        let logs = retry(|| {
+            let output =
+                quire(&[&["app", "logs"], words, &["--http-addr", &self.test.node(node).http]].concat());
+            let all = String::from_utf8([output.stdout, output.stderr].concat())?;
+            ensure!(all.contains(text), "{all}");
+            Ok(all)
+        });
+        logs.unwrap()
+    }
+
+    /// Nodes with a script as the app `shop`, which runs on the first.
+    pub(super) fn with_script(test: TestCluster, script: &str) -> Site {
+        let mut site = Site { commands: BTreeMap::new(), test, ip: unique_loopback_address() };
+        for node in 1..=site.test.cluster.nodes.len() as u64 {
+            site.start(node, &["--single=shop", "--restart"], &["sh", "-c", script]);
+            let ready = Vec::from_iter((2..=node).map(|id| id.to_string()));
+            site.expect("ok", "", json!({ "state": "running", "node": "1", "ready": ready }));
+        }
+        site
+    }
+}
+
+#[test]
+fn a_failed_move_shows_its_last_lines_which_stay_readable_on_any_node() {
+    let mut site = Site::with_script(TestCluster::start(3, &[]), TALKER);
+    let escaped = r"  no module s3cret\u{1b}[2J";
+    fs::write(site.file(2, "broken"), "").unwrap();
+    let error = quire_fails(&site.app_command(&["move", "shop", "--to", "2"]));
+    let (lines, message) = error.split_once("\n\n").expect(&error);
+    let [heading, first, second] = Vec::from_iter(lines.lines()).try_into().expect(&error);
+    assert!(heading.starts_with("app shop on node 2, failed at") && heading.ends_with("exit status: 3"));
+    assert!(first.starts_with("  started in ") && second == escaped, "{error}");
+    assert!(message.contains("`quire app logs shop`"), "{error}");
+    assert!(site.commands[&2].stderr_text().contains("\x1b[31mno module s3cret\x1b[0m\x1b[2J\n"));
+
+    let logs = site.wait_logs(3, &["shop"], "app shop on node 1, running since");
+    assert!(logs.contains(lines) && !logs.contains('\x1b'), "{logs}");
+    let response = get(&site.test.node(3).http, "/apps/logs?app=shop&node=2&lines=1").json();
+    let [run] = &response["runs"].as_array().unwrap()[..] else { panic!("{response}") };
+    let shown = ["node", "source", "failed", "truncated", "lines"].map(|key| &run[key]);
+    assert_eq!(json!(shown), json!(["2", "app", true, true, [escaped.trim_start()]]));
+
+    // The runner sends its tails again.
+    site.test.kill(2);
+    site.wait_logs(3, &["shop"], "the output on node 2 is missing: it doesn't respond");
+    site.test.start_node(2);
+    site.wait_logs(3, &["shop", "--node", "2"], lines);
+
+    for path in ["/nodes?ver=2&details", "/status", "/events", "/metrics"] {
+        assert!(!get(&site.test.node(2).http, path).body.contains("s3cret"), "{path}");
+    }
+    let mut search = Command::new("grep");
+    search.args(["-r", "--devices=skip", "s3cret"]).args([1, 2, 3].map(|id| &site.test.node(id).dir));
+    assert_eq!(search.output().unwrap().stdout, b"");
+}
+
+#[test]
+fn bad_arguments_get_an_error_that_names_the_remedy() {
+    let site = Site::new(1);
+    let error = quire_fails(&site.app_command(&["logs", "a&b\x1b"]));
+    assert!(error.contains(r"no output of a&b\u{1b} is kept; `quire status` lists"), "{error}");
+    for (query, text) in [
+        ("", "app=NAME"),
+        ("app=a&lines=-1", "lines must be a number"),
+        ("app=a&node=7", "not a member"),
+        ("app=a&within=x", "a duration"),
+    ] {
+        let response = get(&site.test.node(1).http, &format!("/apps/logs?{query}"));
+        assert!(response.status == 400 && response.body.contains(text), "{query}: {}", response.body);
+    }
+}
+
+#[test]
+fn a_workers_crash_is_shown_with_its_app() {
+    let site = Site::with_script(TestCluster::start(1, &[]), "exec sleep 600");
+    let script = "[ -e crashed ] && echo recovered && exec sleep 600; touch crashed; echo no queue; exit 4";
+    let _worker = site.spawn(1, &["--with=shop", "--app=shop.mail", "--restart"], &["sh", "-c", script]);
+    assert!(site.wait_logs(1, &["shop.mail"], "  recovered").contains("exit status: 4\n  no queue"));
+    let logs = site.wait_logs(1, &["shop"], "worker shop.mail on node ");
+    assert!(logs.contains("no queue") && !logs.contains("recovered"), "{logs}");
+}
+
+#[test]
+fn a_jobs_output_is_complete_or_the_job_fails() {
+    let site = Site::with_script(TestCluster::start(1, &[]), "exec sleep 600");
+    let job = |script| site.run_command(1, &["--with=shop"], script);
+    let numbers = |last: u32| String::from_iter((1..=last).map(|n| format!("{n}\n")));
+
+    let flood = job("seq 1000000; printf '\\377' >&2").output().unwrap();
+    assert!(flood.status.success() && flood.stdout == numbers(1_000_000).as_bytes());
+    assert_eq!(flood.stderr, [0xff]);
+    let kept = site.wait_logs(1, &["shop.job", "--lines", "1000000"], "1000000");
+    assert!(kept.len() < 64 << 10 && kept.contains("(last lines)"), "{}", kept.len());
+
+    // The job ends while most of its output is still in the runner.
+    let mut slow = site.run_command(1, &["--with=shop", "--app=shop.dump"], "seq 30000");
+    let mut slow = slow.stdout(Stdio::piped()).spawn().unwrap();
+    site.wait_logs(1, &["shop.dump"], "ended at");
+    let mut text = String::new();
+    slow.stdout.take().unwrap().read_to_string(&mut text).unwrap();
+    assert!(slow.wait().unwrap().success() && text == numbers(30000));
+
+    let full = job("echo dump").stdout(fs::File::options().write(true).open("/dev/full").unwrap()).output();
+    let full = full.unwrap();
+    assert_eq!(full.status.code(), Some(1));
+    assert!(String::from_utf8(full.stderr).unwrap().contains("can't write the output: No space left"));
+
+    let mut endless = job("exec yes").stdout(Stdio::piped()).spawn().unwrap();
+    drop(endless.stdout.take());
+    assert_eq!(endless.wait().unwrap().code(), Some(128 + Signal::SIGPIPE as i32));
+}
+
+#[test]
+fn a_stalled_reader_delays_neither_a_move_nor_a_stop() {
+    let mut site = Site::new(2);
+    let flags = ["--single=shop", "--restart"];
+    let mut stalled = site.run_command(1, &flags, "exec yes").stdout(Stdio::piped()).spawn().unwrap();
+    site.wait_logs(2, &["shop"], "\n  y\n");
+    site.start(2, &flags, IDLE);
+    site.expect("ok", "", json!({ "ready": ["2"] }));
+    assert_eq!(quire_json(&site.app_command(&["move", "shop"]))["to"], "2");
+    kill(nix::unistd::Pid::from_raw(stalled.id() as i32), Signal::SIGTERM).unwrap();
+    site.wait("its exit", || stalled.try_wait().unwrap().is_some());
+}
+
+#[test]
+fn an_app_keeps_its_terminal_and_knows_of_the_journal() {
+    let site = Site::new(1);
+    let at_terminal = site.run_command(1, &["--app=shop"], "[ -t 1 ] && [ -t 2 ]");
+    let (has_terminal, screen) = Terminal::start(at_terminal).finish();
+    assert!(has_terminal, "{screen}");
+    site.wait_logs(1, &["shop"], "what it writes to its terminal isn't kept");
+
+    let journal = fs::File::create(site.file(1, "journal")).unwrap();
+    let identity = journal.metadata().map(|it| format!("{}:{}", it.dev(), it.ino())).unwrap();
+    let script = r#"[ "$JOURNAL_STREAM" = "$(stat -Lc %d:%i /dev/stderr)" ]"#;
+    let mut service = site.run_command(1, &["--app=shop"], script);
+    assert!(service.env("JOURNAL_STREAM", identity).stderr(journal).status().unwrap().success());
+
+    // A one-off command has the streams themselves.
+    let file = fs::File::create(site.file(1, "dump")).unwrap();
+    assert!(site.run_command(1, &[], "[ -f /dev/stdout ]").stdout(file).status().unwrap().success());
+}
+
+for_each_release!(a_released_node_runs_an_app_without_keeping_its_output);
+
+fn a_released_node_runs_an_app_without_keeping_its_output(released: &Programs) {
+    let mut test = TestCluster::prepare(1, &[]);
+    test.node_mut(1).program.clone_from(&released.quire);
+    test.cluster.start().unwrap();
+    let site = Site { commands: BTreeMap::new(), test, ip: unique_loopback_address() };
+    let output = site.run_command(1, &["--app=shop"], "echo hello").output().unwrap();
+    assert!(output.status.success() && output.stdout == b"hello\n", "{output:?}");
+}
