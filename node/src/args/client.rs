@@ -139,7 +139,7 @@ pub enum AppAction {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Print the last output of an app, a worker or a job, from all machines.
+    /// Print the last output of an app, a worker or a job.
     #[command(
         long_about = "Print the last output of an app, a worker or a job, from all machines: that of its last run on each, \
         and that of its last failure. For an app, this includes the last failures of its workers and jobs. It needs the \
