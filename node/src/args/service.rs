@@ -13,7 +13,7 @@ pub enum ServiceAction {
     #[command(
         override_usage = "quire service install --file quire.toml [FLAGS]\n       quire service install --app NAME --run-as USER [FLAGS OF quire run] -- APP [ARGUMENT]...",
         long_about = "Write and start two systemd units, quire for the node and quire-NAME for the app, and wait until both \
-        work. Run it again to change their flags: that restarts only what has changed, and runs no job. A \
+        work. Run it again to change their flags: that restarts the app, and the node if its settings have changed. A \
         command without any flag of the node leaves those settings as they are. Variables of the shell don't become \
         settings. With --file, each worker gets a unit too, and each job a timer. `--join-file -` reads an invitation from standard input.",
         after_help = super::help::INSTALL_EXAMPLES,

@@ -23,7 +23,6 @@ mod flags;
 mod invite;
 mod key_filter;
 mod mounts;
-mod outdated;
 mod plan;
 mod readers;
 mod shell_syntax;
@@ -51,7 +50,6 @@ use quire_node_run::system::env_file::syntax::entries;
 use quire_node_server::health::{CLOSE_API, OPEN_API_RISK};
 use quire_node_util::user_files;
 use sidecars::{SidecarPlan, UnitFile};
-use std::collections::BTreeSet;
 use std::fs::Permissions;
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{PermissionsExt as _, fchown};
@@ -172,9 +170,8 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
     if !is_foreign(NODE_UNIT)? {
         has_changed |= set_unit(NODE_UNIT, node_unit(&plan)?)?;
     }
-    let outdated = outdated::units(&plan, has_changed)?;
     sidecars::remove_others(&plan.app, &plan.sidecars)?;
-    sidecars::forget_timers(&plan.sidecars, &outdated)?;
+    sidecars::forget_changed_timers(&plan.sidecars)?;
     set_unit(&unit, Some(plan.app_unit.clone()))?;
     for UnitFile { name, text } in plan.sidecars.iter().flat_map(SidecarPlan::units) {
         set_unit(name, Some(text.clone()))?;
@@ -184,22 +181,21 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
     for sidecar in &plan.sidecars {
         systemctl(&["enable", "--quiet", sidecar.enabled_unit()])?;
     }
-    start(args, &plan, &outdated)
+    start(args, &plan, has_changed)
 }
 
-/// Restarts the outdated units, and waits until all work.
-fn start(args: &InstallArgs, plan: &ServicePlan, outdated: &BTreeSet<String>) -> anyhow::Result<()> {
+/// Starts the units, and waits until all work. The app and its workers are always restarted, as nothing shows whether their
+/// code has changed.
+fn start(args: &InstallArgs, plan: &ServicePlan, has_node_changed: bool) -> anyhow::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(args.timeout.into());
-    let unit = unit_name(&plan.app);
-    if !outdated.contains(&unit) {
-        eprintln!(
-            "quire: {unit} is unchanged, and keeps running. For new code, run `systemctl restart {unit}`"
-        );
+    let starting = Starting::begin(&unit_name(&plan.app), has_node_changed)?;
+    for timer in plan.sidecars.iter().flat_map(|sidecar| &sidecar.timer) {
+        systemctl(&["start", "--no-block", &timer.name])?;
     }
-    let starting = Starting::begin(&unit, outdated)?;
     let mut sidecars = Vec::new();
     for sidecar in &plan.sidecars {
-        sidecars.push((sidecar, starting.begin_sidecar(sidecar.enabled_unit(), outdated)?));
+        let worker = sidecar.timer.is_none().then(|| starting.begin_worker(&sidecar.service.name));
+        sidecars.push((sidecar, worker.transpose()?));
     }
     starting.wait_for_node(deadline)?;
     finish_founding(|| Ok(plan.config.raft_adv_addr.clone()))?;
@@ -211,13 +207,13 @@ fn start(args: &InstallArgs, plan: &ServicePlan, outdated: &BTreeSet<String>) ->
         eprintln!("quire: warning: the node's HTTP API is open: {OPEN_API_RISK}. {CLOSE_API}");
     }
     print_line!("{0} {state}, as the service quire-{0}", plan.app);
-    for (SidecarPlan { name, schedule, .. }, starting) in sidecars {
-        match schedule {
-            Some(schedule) => print_line!("{name} is scheduled for {schedule}, by quire-{name}.timer"),
-            None => {
-                let state = starting.wait_for_app(name, None, deadline)?;
-                print_line!("{name} {state}, as the service quire-{name}");
-            }
+    for (SidecarPlan { name, schedule, .. }, worker) in sidecars {
+        if let Some(schedule) = schedule {
+            print_line!("{name} is scheduled for {schedule}, by quire-{name}.timer");
+        }
+        if let Some(worker) = worker {
+            let state = worker.wait_for_app(name, None, deadline)?;
+            print_line!("{name} {state}, as the service quire-{name}");
         }
     }
     if starting.wait_for_witness(&plan.app, deadline)? {

@@ -1,13 +1,12 @@
 //! The workers and jobs of an app's file. The app's unit lists them, so that the next installation knows which to remove.
 
 use super::syntax::{MARK, SIDECARS};
-use super::systemd::{execute, systemctl};
+use super::systemd::{execute, is_active, systemctl};
 use super::unit::{self, UnitTemplate};
 use super::{UNIT_DIR, is_foreign, read, set_unit, unit_name};
 use crate::args::SidecarSpec;
 use crate::cli::print_line;
 use anyhow::Context as _;
-use std::collections::BTreeSet;
 use std::path::Path;
 
 /// The units of a worker or a job.
@@ -100,15 +99,17 @@ pub(super) fn remove_others(app: &str, kept: &[SidecarPlan]) -> anyhow::Result<(
     Ok(())
 }
 
-/// Has systemd forget the timers that are to be restarted. It would count their schedules from their earlier activation, and so
+/// Has systemd forget the timers that are changed or stopped. It would count their schedules from their earlier activation, and so
 /// run a job at once whose time has passed since. Only a reload without the timer's file clears that.
-pub(super) fn forget_timers(sidecars: &[SidecarPlan], outdated: &BTreeSet<String>) -> anyhow::Result<()> {
-    let timers = sidecars.iter().flat_map(|sidecar| &sidecar.timer);
-    let timers = Vec::from_iter(timers.filter(|timer| outdated.contains(&timer.name)));
-    for timer in &timers {
-        remove_unit(&timer.name)?;
+pub(super) fn forget_changed_timers(sidecars: &[SidecarPlan]) -> anyhow::Result<()> {
+    let mut needs_reload = false;
+    for UnitFile { name, text } in sidecars.iter().flat_map(|sidecar| &sidecar.timer) {
+        if read(&Path::new(UNIT_DIR).join(name))?.as_ref() != Some(text) || !is_active(name)? {
+            remove_unit(name)?;
+            needs_reload = true;
+        }
     }
-    if !timers.is_empty() {
+    if needs_reload {
         systemctl(&["daemon-reload"])?;
     }
     Ok(())

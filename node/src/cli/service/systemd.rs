@@ -4,19 +4,17 @@
 use super::NODE_UNIT;
 use crate::cli::configure::SERVICE_DIR;
 use anyhow::{Context as _, anyhow, ensure};
-use nix::time::{ClockId, clock_gettime};
 use quire_node_apps::{AppStartup, printable};
 use quire_node_archive::store::witness::REMEDY;
 use quire_node_core::witness::WitnessStatus;
 use quire_node_engine::runtime::clock::unix_millis;
-use std::collections::BTreeSet;
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread::sleep;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// An app without a health check often fails right after its start, so it must last this long.
 const MIN_UPTIME: Duration = Duration::from_secs(3);
 /// Minimum interval between two lines about what is being waited for.
@@ -45,26 +43,8 @@ pub(super) fn main_process(unit: &str) -> anyhow::Result<Option<u32>> {
     Ok((pid != 0).then_some(pid))
 }
 
-/// When a unit has become active, if it is.
-pub(super) fn active_since(unit: &str) -> anyhow::Result<Option<SystemTime>> {
-    let shown = systemctl(&["show", "--property=ActiveState,ActiveEnterTimestampMonotonic", unit])?;
-    if property(&shown, "ActiveState=") != "active" {
-        return Ok(None);
-    }
-    // systemctl shows the other clock in local time, and in whole seconds.
-    let entered = Duration::from_micros(property(&shown, "ActiveEnterTimestampMonotonic=").parse()?);
-    let now = SystemTime::now();
-    let age = Duration::from(clock_gettime(ClockId::CLOCK_MONOTONIC)?).saturating_sub(entered);
-    Ok(now.checked_sub(age))
-}
-
-/// Whether the node runs, or is about to.
-pub(super) fn is_node_up() -> anyhow::Result<bool> {
-    Ok(["start-pre", "start", "start-post", "running"].contains(&UnitState::of(NODE_UNIT)?.state.as_str()))
-}
-
-fn property<'a>(shown: &'a str, prefix: &str) -> &'a str {
-    shown.lines().find_map(|line| line.strip_prefix(prefix)).unwrap_or_default()
+pub(super) fn is_active(unit: &str) -> anyhow::Result<bool> {
+    Ok(systemctl(&["show", "--property=ActiveState", unit])? == "ActiveState=active")
 }
 
 /// What systemd says about a unit.
@@ -80,7 +60,7 @@ struct UnitState {
 impl UnitState {
     fn of(unit: &str) -> anyhow::Result<UnitState> {
         let shown = systemctl(&["show", "--property=InvocationID,SubState,StatusText", unit])?;
-        let get = |key| property(&shown, key).to_owned();
+        let get = |key| shown.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().to_owned();
         Ok(UnitState {
             invocation: get("InvocationID="),
             state: get("SubState="),
@@ -99,34 +79,29 @@ pub(super) struct Starting {
 }
 
 impl Starting {
-    /// Restarts the app if it is outdated, and the node with it if that is too.
-    pub(super) fn begin(app_unit: &str, outdated: &BTreeSet<String>) -> anyhow::Result<Starting> {
-        let mut starting =
-            Starting { app_unit: app_unit.into(), replaced: Vec::new(), began: unix_millis() / 1000 };
-        // systemctl submits one job after the other. The app's would start the node, and the next interrupt that.
-        let order = if is_node_up()? { [app_unit, NODE_UNIT] } else { [NODE_UNIT, app_unit] };
+    /// Restarts the app, and the node if its files have changed or it is down.
+    pub(super) fn begin(app_unit: &str, has_node_changed: bool) -> anyhow::Result<Starting> {
+        let (node, began) = (UnitState::of(NODE_UNIT)?, unix_millis() / 1000);
+        let (mut units, mut replaced) = (vec![app_unit], vec![UnitState::of(app_unit)?.invocation]);
+        if !["start-pre", "start", "start-post", "running"].contains(&node.state.as_str()) {
+            // systemctl submits one job after the other. The app's would start the node, and the next interrupt that.
+            units.insert(0, NODE_UNIT);
+            replaced.push(node.invocation);
+        } else if has_node_changed {
+            units.push(NODE_UNIT);
+            replaced.push(node.invocation);
+        }
         // Lifts systemd's limit on starts. It fails for a unit that has never run.
         let _ = systemctl(&["reset-failed", NODE_UNIT]);
-        starting.restart(&order, outdated)?;
-        Ok(starting)
+        systemctl(&[&["restart", "--no-block"], &units[..]].concat())?;
+        Ok(Starting { app_unit: app_unit.into(), replaced, began })
     }
 
-    /// Restarts a worker or a timer of the app, if it is outdated.
-    pub(super) fn begin_sidecar(&self, unit: &str, outdated: &BTreeSet<String>) -> anyhow::Result<Starting> {
-        let mut starting = Starting { app_unit: unit.into(), replaced: Vec::new(), began: self.began };
-        starting.restart(&[unit], outdated)?;
-        Ok(starting)
-    }
-
-    fn restart(&mut self, units: &[&str], outdated: &BTreeSet<String>) -> anyhow::Result<()> {
-        let units = Vec::from_iter(units.iter().copied().filter(|unit| outdated.contains(*unit)));
-        for unit in &units {
-            self.replaced.push(UnitState::of(unit)?.invocation);
-        }
-        if !units.is_empty() {
-            systemctl(&[&["restart", "--no-block"], &units[..]].concat())?;
-        }
-        Ok(())
+    /// Restarts a worker of the app.
+    pub(super) fn begin_worker(&self, unit: &str) -> anyhow::Result<Starting> {
+        let replaced = vec![UnitState::of(unit)?.invocation];
+        systemctl(&["restart", "--no-block", unit])?;
+        Ok(Starting { app_unit: unit.into(), replaced, began: self.began })
     }
 
     pub(super) fn wait_for_node(&self, deadline: Instant) -> anyhow::Result<()> {

@@ -21,15 +21,12 @@ fn a_timer_is_left_alone_or_created_anew() {
             printf '%s\n' 'app = "shop"' 'run_as = "shop"' 'command = "true"' \
                 "jobs.bill = { command = 'true', schedule = '$1' }" >/run/shop/quire.toml
             : >/run/calls; install_service --file /run/shop/quire.toml
-            grep -E '^(disable|restart) .*timer|reload' /run/calls | cut -d ' ' -f 1 | xargs
+            grep -E '^(disable|start|restart) .*timer|reload' /run/calls | cut -d ' ' -f 1 | xargs
         }
         install_at 03:15 >/dev/null
-        since=$(/usr/bin/python3 -c 'import time; print(time.monotonic_ns() // 1000)')
-        printf 'ActiveState=active\nActiveEnterTimestampMonotonic=%s\n' $since >/run/quire-shop.bill.timer
+        echo ActiveState=active >/run/quire-shop.bill.timer
         install_at 03:15; install_at 04:15"#;
-    if quire_tests::crash::have_app() {
-        check(script, "daemon-reload\ndisable daemon-reload daemon-reload restart\n");
-    }
+    check(script, "daemon-reload start\ndisable daemon-reload daemon-reload start\n");
 }
 
 /// Regression: the checks passed, and the node then failed in its sandbox.
@@ -48,7 +45,7 @@ fn the_nodes_paths_are_checked_as_its_service_sees_them() {
     check(script, expected);
 }
 
-/// Regression: the import changed the unit's mounts, so the next installation restarted the app.
+/// Regression: the import changed the unit's mounts, so the next installation rewrote it.
 #[test]
 fn a_unit_stays_the_same_when_its_database_appears() {
     let script = r#"
