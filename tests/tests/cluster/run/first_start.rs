@@ -89,14 +89,24 @@ fn empty_founders_wait_for_a_slow_one_with_data() {
 /// Regression: without `--single`, the others took the database that the import had created for the app's data.
 #[test]
 fn empty_founders_wait_for_one_that_restarts_during_its_import() {
-    let (mut shops, layout) = ([1, 2, 3].map(Shop::new), LAYOUTS[5]);
+    restart_during_import(LAYOUTS[5], "app.db");
+}
+
+/// Regression: its catalog existed, so it didn't announce its databases again.
+#[test]
+fn empty_founders_wait_for_one_that_restarts_during_the_import_of_a_directory() {
+    restart_during_import("--app shop --dir storage", "storage.app.db");
+}
+
+fn restart_during_import(layout: &str, database: &str) {
+    let mut shops = [1, 2, 3].map(Shop::new);
     let flags = founder_flags(&shops, layout);
     shops[0].fill("real");
     stock(&shops[0].path("app.db"), "CREATE TABLE large AS SELECT zeroblob(30000000)").unwrap();
     for (shop, id) in shops.iter_mut().zip(1..) {
         shop.start(&format!("{flags} --node-id {id}"));
     }
-    shops[1].wait("the import", || shops[1].data_dir.join("db/app.db").exists());
+    shops[1].wait("the import", || shops[1].data_dir.join("db").join(database).exists());
     shops[0].stop();
     shops[1].wait("the others", || {
         shops[1].log().contains("waiting for the other") || shops[1].log().contains("serves")

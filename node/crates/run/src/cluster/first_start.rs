@@ -51,7 +51,7 @@ pub(crate) struct FirstStart {
     names: Vec<String>,
     question: RunReport,
     has_files_flag: bool,
-    /// Whether this runner is the first here with one of its paths.
+    /// Whether one of its paths has yet to be imported or linked here.
     is_new_here: bool,
     /// Whether its node is new, and has `--bootstrap-expect`.
     is_founder: bool,
@@ -90,8 +90,9 @@ impl FirstStart {
         if args.eject {
             return start;
         }
-        start.is_new_here =
-            start.lacks_database() || args.db.iter().any(|file| paths::replicated(file).is_none());
+        start.is_new_here = start.lacks_database()
+            || args.db.iter().any(|file| paths::replicated(file).is_none())
+            || directory::has_data(args, &config.data_dir).unwrap_or(false);
         if start.is_new_here
             && let Err(error) = start.announce_data(args, config)
         {
