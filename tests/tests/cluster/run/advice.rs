@@ -2,6 +2,7 @@
 
 use super::shop::{ORDERS, Shop};
 use super::{printed, refused};
+use quire_tests::KillOnDrop;
 use quire_tests::hosts::stock;
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
@@ -229,6 +230,20 @@ fn a_copy_that_the_node_has_kept_replaces_the_database() {
     shop.wait_orders("found");
     let saved = shop.machine.app_dir("elsewhere").join("before-app.db.found-1");
     assert_eq!(stock(&saved, ORDERS).unwrap(), "first");
+}
+
+/// Regression: the advice began with a backup, which a fenced database refuses.
+#[test]
+fn a_kept_copy_replaces_a_database_that_no_node_can_read() {
+    let shop = imported("first");
+    let moved = shop.dir.join("moved.db");
+    stock(&moved, "PRAGMA journal_mode = WAL; CREATE TABLE orders AS SELECT 'moved' item").unwrap();
+    fs::rename(moved, shop.data_dir.join("db/app.db")).unwrap();
+    let _node = KillOnDrop(shop.quire(&["node", "--log", "off"]).spawn().unwrap());
+    shop.wait_status("to get its pages from");
+    let advice = shop.wait_status("a different copy is kept");
+    printed(&shop.shell(advice.split_once("on that machine: ").unwrap().1));
+    shop.wait_orders("moved");
 }
 
 #[test]

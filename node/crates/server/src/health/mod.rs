@@ -362,8 +362,15 @@ fn check_member(member: &Member, members: &[Member], view: &RaftView, findings: 
         findings.push(if is_repairable { found.advise(advice) } else { found });
     }
     for (name, file) in report.databases.iter().flat_map(|db| db.kept.iter().map(|file| (&db.name, file))) {
-        let advice =
-            format!("Remove it, or replace the database with it, on that machine: {}", file.save_and_adopt());
+        let is_fenced = |member: &Member| member.details.iter().flat_map(fenced).any(|db| db == name);
+        let (when, commands) = if members.iter().all(is_fenced) {
+            (" (no node can read the database for a backup)", file.adopt.clone())
+        } else if is_fenced(member) {
+            (" after the repair", file.save_and_adopt())
+        } else {
+            ("", file.save_and_adopt())
+        };
+        let advice = format!("Remove it, or replace the database with it{when}, on that machine: {commands}");
         let what = format!("{name}: a different copy is kept as {}", file.path);
         findings.push(finding(FaultCause::CopyKept, &what).of_database(name).advise(&advice));
     }

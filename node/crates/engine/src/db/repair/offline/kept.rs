@@ -50,12 +50,8 @@ impl KeptFile {
 
 impl fmt::Display for KeptFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "it is kept as {}; to replace the database with it, run `{}`",
-            self.path,
-            self.save_and_adopt()
-        )
+        // The right commands depend on the other replicas.
+        write!(f, "it is kept as {}; `quire status` shows how to replace the database with it", self.path)
     }
 }
 
