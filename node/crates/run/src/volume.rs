@@ -7,10 +7,10 @@
 //! A node may also be disposable on purpose, if each container restores the archive or joins the cluster again. A stale node on the
 //! volume would break that, so the default stays for such flags, and for paths that already link to it.
 
+use crate::cluster::volume_access::DIRECTORY_NAME;
 use crate::config::RunConfig;
 use crate::preflight::resolve;
 use crate::system::access::is_denied;
-use anyhow::Context as _;
 use quire_node_apps::printable;
 use quire_node_core::faults::FaultCause;
 use quire_node_engine::config::Config;
@@ -23,14 +23,9 @@ use quire_node_local::note;
 use quire_node_local::paths::{AppPath, follow, locate};
 use quire_node_util::files::{beside, may_exist};
 use quire_node_util::user_files;
-use std::fs::Permissions;
-use std::io;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use walkdir::WalkDir;
 
-/// The name of a node's directory beside the app's data.
-const DIRECTORY_NAME: &str = ".quire";
 const REMEDY: &str = "Back the app up before this container is replaced, and move its node to the volume \
                       (docs/reference/run.md#in-a-container)";
 
@@ -133,9 +128,6 @@ fn data_directories(args: &RunConfig) -> Vec<PathBuf> {
 /// Creates the directory that [`data_dir_on_volume`] has chosen, and the link to it.
 pub(crate) fn link_default(config: &Config, default: &Path) -> anyhow::Result<()> {
     let data_dir = &config.data_dir;
-    if config.socket_group.is_none() && may_exist(data_dir) {
-        make_private(data_dir).with_context(|| data_dir.display().to_string())?;
-    }
     if !may_exist(data_dir) {
         Access::create_dir(data_dir)?;
         note!(
@@ -160,24 +152,6 @@ pub(crate) fn link_default(config: &Config, default: &Path) -> anyhow::Result<()
             default.display(),
             data_dir.display()
         );
-    }
-    Ok(())
-}
-
-/// Takes back the rights that an entry point's `chmod -R` of the volume has given, with which the node wouldn't start.
-#[expect(clippy::disallowed_methods, reason = "these are the node's own files")]
-fn make_private(data_dir: &Path) -> io::Result<()> {
-    if Access::is_group_volume(data_dir) {
-        return Ok(());
-    }
-    // Files that are set aside keep their modes, further down.
-    for entry in WalkDir::new(data_dir).max_depth(1) {
-        let entry = entry?;
-        let found = entry.metadata()?;
-        if !found.is_symlink() && found.uid() == nix::unistd::geteuid().as_raw() && found.mode() & 0o077 != 0
-        {
-            std::fs::set_permissions(entry.path(), Permissions::from_mode(found.mode() & 0o700))?;
-        }
     }
     Ok(())
 }

@@ -1,11 +1,12 @@
 //! The node's default directory in a container, whose home directory ends with it. A tmpfs stands for that home.
 
 use super::{Machine, printed};
+use nix::unistd::{Group, getegid, geteuid};
 use quire_tests::hosts::{skip, stock};
 use quire_tests::programs;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Output;
+use std::process::{Command, Output};
 use tempfile::TempDir;
 
 const INSERT: &str = "sqlite3 storage/app.db 'INSERT INTO t VALUES (1)'";
@@ -22,7 +23,7 @@ impl Container {
     fn new() -> Option<Container> {
         let machine = Machine::new();
         let volume = machine.app_dir("volume").canonicalize().unwrap();
-        let kind = std::process::Command::new("stat").args(["-fc", "%T"]).arg(&volume).output().unwrap();
+        let kind = Command::new("stat").args(["-fc", "%T"]).arg(&volume).output().unwrap();
         if !["ext2/ext3", "xfs", "btrfs", "zfs"].contains(&printed(&kind).as_str()) {
             skip("the temporary directory is not on a disk");
             return None;
@@ -35,6 +36,11 @@ impl Container {
     fn replace(&mut self) {
         fs::remove_dir_all(self.home.path()).unwrap();
         fs::create_dir(self.home.path()).unwrap();
+    }
+
+    /// Runs an entry point's command on the volume.
+    fn change_volume(&self, program: &str, argument: &str) {
+        printed(&Command::new(program).args(["-R", argument]).arg(&self.volume).output().unwrap());
     }
 
     fn default_dir(&self) -> PathBuf {
@@ -122,15 +128,43 @@ fn a_command_without_paths_may_run_before_the_app() {
 /// Regression: the node refused a directory and a key that others could change.
 #[test]
 fn an_entry_point_may_open_the_volume_to_others() {
-    let Some(mut container) = Container::new() else { return };
-    for mode in ["g+rwX", "777", "g+rwXs", "go-rwx"] {
-        printed(&container.run("--db storage/app.db", INSERT));
-        container.replace();
-        printed(
-            &std::process::Command::new("chmod").args(["-R", mode]).arg(&container.volume).output().unwrap(),
-        );
+    let group = Group::from_gid(getegid()).unwrap().unwrap().name;
+    for flags in ["--db storage/app.db".to_owned(), format!("--db storage/app.db --socket-group {group}")] {
+        let Some(mut container) = Container::new() else { return };
+        let starts = [
+            ("g+rwX", true),
+            ("775", false),
+            ("777", true),
+            ("g+rwXs", true),
+            ("777", false),
+            ("go-rwx", true),
+        ];
+        for (mode, is_redeployed) in starts {
+            printed(&container.run(&flags, INSERT));
+            if is_redeployed {
+                container.replace();
+            }
+            container.change_volume("chmod", mode);
+        }
+        assert_eq!(printed(&container.run(&flags, COUNT)), "7");
     }
-    assert_eq!(printed(&container.run("--db storage/app.db", COUNT)), "5");
+}
+
+/// Regression: root waited for the new owner to start the node.
+#[test]
+fn an_entry_point_may_give_the_volume_to_another_user() {
+    if !geteuid().is_root() {
+        return skip("only root can change owners");
+    }
+    let Some(mut container) = Container::new() else { return };
+    for is_redeployed in [false, true] {
+        printed(&container.run("--db storage/app.db", INSERT));
+        if is_redeployed {
+            container.replace();
+        }
+        container.change_volume("chown", "61234:61234");
+    }
+    assert_eq!(printed(&container.run("--db storage/app.db", COUNT)), "3");
 }
 
 /// Each container restores the archive. Its first start has `--archive-takeover`, or else is one of 0.6.0, which never

@@ -3,6 +3,7 @@
 //! | module | what it does |
 //! |---|---|
 //! | `node_process` | keeps a node running on the data directory |
+//! | `volume_access` | the owner and the modes of that directory on the app's volume |
 //! | `catch_up` | waits for that node before each start of the app |
 //! | `identity` | the app's name |
 //! | `first_start`, `links` | which machine's data a new app gets, and when its databases are imported and linked |
@@ -21,3 +22,4 @@ pub(crate) mod neighbors;
 pub(crate) mod node_process;
 pub(crate) mod report;
 pub(crate) mod strays;
+pub(crate) mod volume_access;

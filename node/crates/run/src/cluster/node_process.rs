@@ -9,6 +9,7 @@
 //! Only the directory's owner, such as a service's user, may start a node. For other users, this runner waits for the
 //! owner's node.
 
+use super::volume_access;
 use crate::system::access::name_of;
 use crate::system::systemd::NOTIFY_SOCKET;
 use anyhow::{Context as _, anyhow, bail};
@@ -67,7 +68,7 @@ enum Node {
 fn foreign_owner(directory: &Path) -> Option<String> {
     let owner = Uid::from_raw(directory.metadata().ok()?.uid());
     let is_own = match geteuid().is_root() {
-        true => Access::check_user(directory).is_ok(),
+        true => Access::check_user(directory).is_ok() || volume_access::is_run_by_root(directory),
         false => owner == geteuid() || owner.is_root() && Access::is_group_volume(directory),
     };
     (!is_own).then(|| name_of(owner))
@@ -241,6 +242,9 @@ impl NodeProcess {
 
     /// Starts the node.
     fn spawn(&mut self) -> anyhow::Result<()> {
+        if let Err(error) = volume_access::reclaim(&self.dir) {
+            note!("warning: can't restore the access rights of {}: {error}", self.dir.display());
+        }
         let mut command = Command::new("/proc/self/exe");
         command.arg0("quire").arg("node").env("QUIRE_LOG", LOG_FILTER).envs(self.settings.clone());
         // A service manager waits for the app, not for the node.
