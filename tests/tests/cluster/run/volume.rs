@@ -186,9 +186,9 @@ fn a_disposable_node_stays_in_the_container() {
             printed(&second) == "2" && String::from_utf8_lossy(&second.stderr).contains("tmpfs"),
             "{second:?}"
         );
-        // The links alone keep it there. Without the archive this node has no rows, so it only has to be started.
+        // The links alone keep it there.
         container.replace();
-        container.run(&format!("--single=shop {paths}"), "true");
+        assert_eq!(printed(&container.run(&flags, COUNT)), "2");
         assert!(
             container.default_dir().join("identity").exists() && !container.default_dir().is_symlink(),
             "{paths}"
@@ -197,6 +197,33 @@ fn a_disposable_node_stays_in_the_container() {
             !container.volume.join("storage/.quire").exists() && !container.volume.join(".quire").exists()
         );
     }
+}
+
+/// Regression: the link of an earlier container kept the node in each later one, which started empty.
+#[test]
+fn a_link_to_a_lost_node_keeps_no_node_in_the_container() {
+    let Some(mut container) = Container::new() else { return };
+    let database = container.volume.join("storage/app.db");
+    fs::remove_file(&database).unwrap();
+    std::os::unix::fs::symlink(container.default_dir().join("db/app.db"), &database).unwrap();
+    for script in ["sqlite3 storage/app.db 'CREATE TABLE t(a)'", INSERT] {
+        printed(&container.run("--db storage/app.db", script));
+        container.replace();
+    }
+    assert_eq!(printed(&container.run("--db storage/app.db", COUNT)), "1");
+}
+
+#[test]
+fn an_archive_is_restored_onto_a_new_volume_once() {
+    let Some(mut container) = Container::new() else { return };
+    let archive = container.machine.app_dir("archive");
+    printed(&container.run(&format!("--db storage/app.db --archive {}", archive.display()), INSERT));
+    fs::remove_dir_all(container.volume.join("storage")).unwrap();
+    container.replace();
+    let restore = format!("--data-dir storage/.quire --restore-from {}", archive.display());
+    printed(&container.run(&format!("--db storage/app.db {restore}"), INSERT));
+    container.replace();
+    assert_eq!(printed(&container.run("--db storage/app.db", COUNT)), "3");
 }
 
 #[test]
