@@ -93,6 +93,9 @@ fn configure_in(
     for path in
         [&args.data_dir, &args.cluster_key, &args.join_file, &args.auth, &args.http_cert, &args.http_key]
     {
+        if path.as_ref().is_some_and(|path| path.as_os_str().is_empty()) {
+            bail!("--config: a path in that file is empty; give a value, or remove its key");
+        }
         // Expanding it would abandon a directory that an earlier version has created under that name.
         if let Some(path) = path.as_ref().filter(|path| path.starts_with("~") && !path.exists()) {
             bail!("{}: only a shell expands ~; give the full path", path.display());
@@ -231,6 +234,20 @@ mod tests {
             let error = read(text, is_config).unwrap_err();
             assert!(!error.contains(&word[20..30]), "{error}");
         }
+    }
+
+    /// Regression: a file with a placeholder was refused, though a flag gave the value.
+    #[test]
+    fn an_empty_path_in_the_file_is_refused_unless_a_flag_replaces_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("file");
+        let read = |text: &str| {
+            std::fs::write(&file, text).unwrap();
+            let (data_dir, config) = (Some(dir.path().into()), Some(file.clone()));
+            configure(NodeArgs { data_dir, config, ..NodeArgs::default() })
+        };
+        assert_eq!(read("data_dir = ''").unwrap().data_dir, dir.path());
+        assert!(read("auth = ''").unwrap_err().to_string().contains("is empty"));
     }
 
     /// Regression: each working directory got a new, empty cluster in a directory named `~`.

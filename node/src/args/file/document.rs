@@ -10,6 +10,7 @@ use quire_node_archive::url::store_url;
 use quire_node_run::preflight::Mistakes;
 use quire_node_util::files::may_exist;
 use quire_node_util::name;
+use std::any::TypeId;
 use std::error::Error as _;
 use std::path::{Path, PathBuf};
 use toml::de::{DeTable, DeValue};
@@ -314,10 +315,15 @@ fn key_value(item: &Item<'_>, field: &'static AppField) -> anyhow::Result<KeyVal
     if texts.is_empty() {
         return Ok(KeyValue::Nothing);
     }
-    for text in &texts {
+    // A flag may replace an empty path, so that is refused later.
+    for text in texts.iter().filter(|text| !text.is_empty() || !takes_path(&field.arg)) {
         check_value(&field.arg, text)?;
     }
     Ok(KeyValue::Set(FieldSetting { field, values: texts.into_iter().map(Into::into).collect(), line }))
+}
+
+pub(super) fn takes_path(arg: &Arg) -> bool {
+    arg.get_value_parser().type_id() == TypeId::of::<PathBuf>()
 }
 
 /// Runs the flag's own parser.
