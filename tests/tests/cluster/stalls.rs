@@ -237,3 +237,35 @@ fn an_app_that_leaks_connections_leaves_descriptors_for_the_node() {
     }
     assert_eq!(get(&node.http, "/readyz").status, 200);
 }
+
+/// Regression: the app paused at each checkpoint, and the status said nothing.
+#[test]
+fn a_slow_leader_is_named_and_the_advice_takes_its_writers_away() {
+    let (test, [disk]) = start(3, [1]);
+    let active = run_app(&test, 1);
+    test.wait("the app", || starts(&active) == 1);
+    let standby = run_app(&test, 2);
+    disk.set_latency(Duration::from_millis(600), Duration::ZERO).unwrap();
+    let http = &test.node(3).http;
+    let status = || {
+        post(http, "/db/execute", INSERT);
+        String::from_utf8(quire(&["status", "--http-addr", http]).stdout).unwrap()
+    };
+    for start in ["app move shop", "config set leader"] {
+        let mut advice = None;
+        test.wait(start, || {
+            let text = status();
+            let hint = text.lines().find(|line| line.starts_with("- node 1: it leads, and its disk takes"));
+            advice = hint.and_then(|hint| hint.split('`').nth(1)?.strip_prefix("quire ")).map(str::to_owned);
+            text.starts_with("all 3 nodes are healthy")
+                && advice.as_ref().is_some_and(|it| it.starts_with(start))
+        });
+        let advice = advice.unwrap();
+        let output = quire(&Vec::from_iter(advice.split(' ').chain(["--http-addr", http])));
+        assert!(output.status.success(), "{advice}: {output:?}");
+    }
+    test.wait("another leader", || status().contains("- node 1: its disk takes"));
+    assert_eq!((starts(&active), starts(&standby)), (1, 1));
+    disk.heal().unwrap();
+    test.wait("the end of the hint", || !status().contains("its disk takes"));
+}

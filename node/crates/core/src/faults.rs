@@ -115,6 +115,8 @@ causes! {
     LogBehind: Node, Degraded;
     /// One of two voters slows every commit.
     VoterSlow: Node, Degraded;
+    /// Every sync of a member's log is slow.
+    DiskSlow: Node, Ok;
     /// Raft has stopped after a fatal error.
     RaftStopped: Node, Degraded;
     /// The node is shutting down.

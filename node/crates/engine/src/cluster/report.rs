@@ -60,6 +60,8 @@ pub struct MemberReport {
     pub slow_commit_ms: Option<u64>,
     /// How long the latest syncs of its log have taken.
     pub sync_ms: Option<u64>,
+    /// Whether all its recent syncs were slow. Versions up to 0.6.0 don't say.
+    pub has_slow_syncs: bool,
     /// The cluster setting `pipeline`.
     pub pipeline: Option<bool>,
     /// `None` unless the setting `witness` is on.
@@ -182,9 +184,11 @@ fn own_report(node: &Node) -> MemberReport {
     let Headroom { disk, certificate_expiry } = *lock(&node.headroom);
     let witness = lock(&node.witness).clone();
     let slow_commit = lock(&node.commit_times).slow(clock::now());
+    let has_slow_syncs = lock(&node.sync_times).slow(clock::now()).is_some();
     MemberReport {
         slow_commit_ms: slow_commit.map(|time| time.as_millis() as u64),
         sync_ms: Some(node.sync_ms.load(Relaxed)),
+        has_slow_syncs,
         disk,
         witness,
         has_found_archive: Some(node.has_found_archive.load(Relaxed)),

@@ -11,7 +11,7 @@
 //! | [`repair`] | scrubs and repairs databases |
 //! | `large_txns` | voids abandoned large transactions |
 //! | `seeds` | verifies heads after an upgrade |
-//! | `slow_voter` | measures whether one voter of a pair slows every commit |
+//! | `slow_voter` | measures whether one voter of a pair slows every commit, and whether this node's syncs are slow |
 
 pub mod checkpointer;
 pub mod disk;

@@ -1,9 +1,11 @@
 //! Measures whether one voter of a pair slows every commit, as each needs both. The verdict reports that. The other voter doesn't
 //! continue alone for it: that would leave the commits with one copy.
+//!
+//! Also measures whether all syncs of this node are slow. Among more voters, commits don't wait for those, but checkpoints do.
 
 use crate::cluster::pair;
 use crate::node::Node;
-use crate::node::commit_times::CommitTimes;
+use crate::node::slow_streak::SlowStreak;
 use crate::runtime::clock;
 use quire_node_util::lock::lock;
 use quire_raft::{NodeId, RaftStatus, ServerState};
@@ -15,6 +17,8 @@ use tokio::time::sleep;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A commit is slow if it takes this long, apart from the distance.
 const SLOW_COMMIT: Duration = Duration::from_millis(500);
+/// The same for a sync of the log.
+const SLOW_SYNC: Duration = Duration::from_millis(500);
 /// A larger backlog takes long even on a sound machine, and so is no sample.
 const MAX_SAMPLE_BYTES: u64 = 256 << 10;
 
@@ -32,7 +36,7 @@ async fn sample_commits(node: &Node) {
     loop {
         sleep(SAMPLE_INTERVAL).await;
         if sample_next_entry(node).await.is_none() {
-            *lock(&node.commit_times) = CommitTimes::default();
+            *lock(&node.commit_times) = SlowStreak::default();
         }
     }
 }
@@ -68,7 +72,9 @@ async fn sample_syncs(node: &Node) {
         sleep(SAMPLE_INTERVAL).await;
         let (_, count, micros) = node.raft().log_syncs().snapshot();
         if count > last_count {
-            node.sync_ms.store((micros - last_micros) / (count - last_count) / 1000, Relaxed);
+            let mean_ms = (micros - last_micros) / (count - last_count) / 1000;
+            node.sync_ms.store(mean_ms, Relaxed);
+            lock(&node.sync_times).record(Duration::from_millis(mean_ms), SLOW_SYNC, clock::now());
         }
         (last_count, last_micros) = (count, micros);
     }

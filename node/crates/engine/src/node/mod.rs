@@ -4,7 +4,6 @@ pub mod access;
 pub(crate) mod apps;
 pub mod archived;
 pub(crate) mod commit_clock;
-pub(crate) mod commit_times;
 pub mod confirmed;
 pub mod deletions;
 pub mod directory;
@@ -21,6 +20,7 @@ pub mod manifest;
 pub mod names;
 pub mod pending_imports;
 pub mod settings;
+pub(crate) mod slow_streak;
 pub(crate) mod state;
 pub mod time_series;
 
@@ -33,7 +33,6 @@ use crate::node::apps::claims::Claims;
 use crate::node::apps::jobs::LocalJobs;
 use crate::node::apps::output::LocalOutput;
 use crate::node::archived::ArchiveState;
-use crate::node::commit_times::CommitTimes;
 use crate::node::confirmed::Confirmations;
 use crate::node::deletions::Deletions;
 use crate::node::headroom::Headroom;
@@ -43,6 +42,7 @@ use crate::node::log_times::LogTimes;
 use crate::node::machine::Machine;
 use crate::node::names::MemberNames;
 use crate::node::settings::NodeSettings;
+use crate::node::slow_streak::SlowStreak;
 use crate::node::time_series::TimeSeries;
 use crate::runtime::clock;
 use crate::runtime::consensus::Consensus;
@@ -126,9 +126,11 @@ pub struct Node {
     pub resumed_transactions: AtomicU64,
     /// When the log reached each index, while this node leads.
     pub log_times: Mutex<LogTimes>,
-    pub(crate) commit_times: Mutex<CommitTimes>,
+    pub(crate) commit_times: Mutex<SlowStreak>,
     /// How long the latest syncs of the log have taken.
     pub(crate) sync_ms: AtomicU64,
+    /// Whether all of them have been slow.
+    pub(crate) sync_times: Mutex<SlowStreak>,
     pub(crate) time_series: Mutex<TimeSeries>,
     /// Why the node has to stop.
     pub fatal: watch::Sender<Option<String>>,
@@ -215,6 +217,7 @@ impl Node {
             log_times: Mutex::default(),
             commit_times: Mutex::default(),
             sync_ms: AtomicU64::new(0),
+            sync_times: Mutex::default(),
             time_series: Mutex::new(TimeSeries::new()),
             fatal: watch::Sender::default(),
             lifecycle_inputs: watch::Sender::default(),

@@ -11,6 +11,7 @@ pub(crate) mod jobs;
 pub mod monitor;
 pub mod readiness;
 pub mod responses;
+mod slow;
 pub(crate) mod survey;
 #[cfg(test)]
 mod tests;
@@ -186,7 +187,7 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus], jobs: &[JobS
     let leader = reports(members).find(|(member, _)| member.leader).map(|(_, report)| report);
     let is_stalled = check_commits(leader, &mut findings) || has_stalled_writer(leader, members);
     let lagging = check_lags(leader, members, &mut findings);
-    findings.extend(slow_voter(leader, members));
+    slow::check(leader, members, apps, &mut findings);
     let cut_links = check_links(members, &mut findings);
     check_checksums(members, &mut findings);
     apps.iter().for_each(|app| apps::check(app, members, &mut findings));
@@ -412,27 +413,6 @@ fn check_lags(leader: Option<&MemberReport>, members: &[Member], findings: &mut 
         }
     }
     lagging
-}
-
-/// The voter of a pair for which every commit waits long. Unless a disk explains that, it is the follower.
-fn slow_voter(leader: Option<&MemberReport>, members: &[Member]) -> Option<Finding> {
-    let delay_ms = leader?.slow_commit_ms?;
-    let voters = || members.iter().filter(|member| member.voter && member.reachable);
-    let sync_ms = |member: &Member| member.details.as_ref().and_then(|report| report.sync_ms);
-    let explains_delay = |member: &&Member| sync_ms(member).is_some_and(|ms| 2 * ms >= delay_ms);
-    let (voter, cause, check) = match voters().find(explains_delay) {
-        Some(voter) => (voter, format!(", as its disk takes {} ms for a sync", sync_ms(voter)?), "its disk"),
-        None => {
-            let follower = voters().find(|member| !member.leader)?;
-            (follower, String::new(), "its load, its disk and the network")
-        }
-    };
-    let what = format!("every commit waits {delay_ms} ms for it{cause}");
-    let advice = format!(
-        "Check {check}. Meanwhile add a third node, or stop {} to continue with one copy",
-        voter.label()
-    );
-    Some(Finding::on(voter, FaultCause::VoterSlow, &what).advise(&advice))
 }
 
 /// Returns how many pairs of voters can't reach each other. Both must say so, as one may only have missed a restart.

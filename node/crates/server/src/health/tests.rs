@@ -166,6 +166,42 @@ fn commits_lack_the_archive_only_if_it_fails_on_the_sole_voter() {
     }
 }
 
+/// Regression: an app on such a leader paused for seconds, and the status said nothing.
+#[test]
+fn a_slow_disk_gets_a_hint_with_the_way_out() {
+    // The app runs on the first of its nodes, and the others stand by.
+    let hints = |slow: &[usize], app: &[usize]| {
+        let mut members = cluster(3);
+        for &n in slow {
+            (members[n]["details"]["has_slow_syncs"], members[n]["details"]["sync_ms"]) =
+                (json!(true), json!(2000));
+        }
+        for &n in app {
+            let run = json!({ "app": "shop", "single": true, "since": (n == app[0]).then_some(1) });
+            members[n]["details"]["apps"] = json!({ "runs": [run] });
+        }
+        let verdict = judge(&confirmed(), &members);
+        assert!(verdict.level == Severity::Ok && verdict.summary.contains("healthy"), "{verdict:#?}");
+        let found = verdict.findings.into_iter().filter(|it| it.cause == super::FaultCause::DiskSlow);
+        Vec::from_iter(found.map(|it| format!("{}. {}", it.message, it.advice.unwrap())))
+    };
+    assert!(hints(&[], &[0, 1]).is_empty());
+    let [leader, follower] = hints(&[0, 1], &[0, 1, 2]).try_into().unwrap();
+    assert!(leader.starts_with("node a: it leads, and its disk takes 2000 ms for a sync"), "{leader}");
+    assert!(follower.starts_with("node b: its disk takes 2000 ms"), "{follower}");
+    let cases: [(&[usize], &[usize], _); 6] = [
+        (&[0, 1], &[0, 1, 2], "`quire app move shop --to c`"),
+        (&[1], &[1, 0], "`quire app move shop --to a`"),
+        (&[0], &[1, 0], "`quire config set leader not:a`"),
+        (&[0], &[0], "Check that disk"),
+        (&[0, 1], &[], "Check that disk"),
+        (&[1], &[], "Check that disk"),
+    ];
+    for (slow, app, end) in cases {
+        assert!(hints(slow, app)[0].ends_with(end), "{:?}", hints(slow, app));
+    }
+}
+
 #[test]
 fn a_slow_voter_is_named_with_its_cause() {
     let mut pair = cluster(2);

@@ -1,16 +1,16 @@
-//! Tells whether a pair has been slow to commit every entry.
+//! Tells whether an operation, such as a commit or a sync, has been slow every time lately.
 
 use std::time::{Duration, Instant};
 
-/// A pair is slow if every sampled commit has been for this long, and there were at least so many.
+/// An operation is slow if every sample has been for this long, and there were at least so many.
 const MIN_DURATION: Duration = Duration::from_secs(15);
 const MIN_SAMPLES: u32 = 3;
 /// Older samples say nothing about an idle cluster.
 const MAX_AGE: Duration = Duration::from_secs(60);
 
-/// The samples since the last one that was quick. Empty unless the node leads a pair.
+/// The samples since the last one that was quick.
 #[derive(Debug, Default)]
-pub(crate) struct CommitTimes(Option<SlowPeriod>);
+pub(crate) struct SlowStreak(Option<SlowPeriod>);
 
 #[derive(Debug)]
 struct SlowPeriod {
@@ -20,8 +20,8 @@ struct SlowPeriod {
     last: Duration,
 }
 
-impl CommitTimes {
-    /// Records how long an entry has waited for its commit. From `limit` on, that is slow.
+impl SlowStreak {
+    /// Records how long the operation has taken. From `limit` on, that is slow.
     pub(crate) fn record(&mut self, time: Duration, limit: Duration, now: Instant) {
         if time < limit {
             self.0 = None;
@@ -32,7 +32,7 @@ impl CommitTimes {
         period.samples = period.samples.saturating_add(1);
     }
 
-    /// The last sample, if the pair is slow.
+    /// The last sample, if the operation is slow.
     pub(crate) fn slow(&self, now: Instant) -> Option<Duration> {
         let period = self.0.as_ref()?;
         let has_lasted = period.samples >= MIN_SAMPLES && period.last_at - period.first_at >= MIN_DURATION;
@@ -48,8 +48,8 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn a_pair_is_slow_only_while_every_recent_sample_is() {
-        let (start, mut times) = (Instant::now(), CommitTimes::default());
+    fn an_operation_is_slow_only_while_every_recent_sample_is() {
+        let (start, mut times) = (Instant::now(), SlowStreak::default());
         let mut sample = |seconds: u32, at: u32| {
             times.record(seconds * SECOND, SECOND, start + at * SECOND);
             times.slow(start + at * SECOND).is_some()
