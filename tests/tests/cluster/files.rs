@@ -1,6 +1,7 @@
 //! `quire run --single --files`: an app's files fail over with its database.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+mod many;
 mod one_index;
 
 use nix::sys::signal::{Signal, kill};
@@ -17,7 +18,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, TcpStream};
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 /// Runs the Python code that is posted to it, in the directory `data`.
 const APP: &str = "
@@ -94,10 +95,16 @@ impl Site {
     }
 
     fn start_program(&mut self, quire: &Path, node: u64) {
+        self.start_command(Command::new(quire), node);
+    }
+
+    fn start_command(&mut self, quire: Command, node: u64) {
         let ([app, listen], ip, port) =
             (self.addresses(node), self.ip.to_string(), (8000 + node).to_string());
-        let flags = [&["--files", "data", "--listen", &listen, "--app-addr", &app], &self.flags[..]].concat();
-        let command = Standby::start_program(
+        let single = ["--single=counter", "--db", "app.db", "--stop-timeout", "1"];
+        let flags = [&single, &["--files", "data", "--listen", &listen, "--app-addr", &app][..], &self.flags]
+            .concat();
+        let command = Standby::with_command(
             quire,
             self.test.node(node),
             &flags,
@@ -359,7 +366,7 @@ fn a_name_near_the_path_limit_is_set_aside() {
     site.stop(1);
     site.start_active(2);
     let script = format!("echo local > {directory}/{}", "f".repeat(60));
-    let written = std::process::Command::new("sh").args(["-c", &script]).current_dir(site.data(1)).status();
+    let written = Command::new("sh").args(["-c", &script]).current_dir(site.data(1)).status();
     assert!(written.unwrap().success());
     site.stop(2);
     site.start_active(1);
@@ -559,7 +566,7 @@ for line in sys.stdin.buffer:
     let mut site = Site::new(1, &[]);
     site.put(1, "f", "old");
     site.start_active(1);
-    let mut other = std::process::Command::new("/usr/bin/python3");
+    let mut other = Command::new("/usr/bin/python3");
     other.args(["-c", OTHER]).arg(site.data(1).join("f")).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut other = KillOnDrop(other.spawn().unwrap());
     let mut write = |text: &str| {
@@ -813,14 +820,7 @@ fn a_backup_of_files_is_a_sqlite_archive() {
     let (dir, http) = (site.test.dir.path(), &site.test.node(1).http);
     let [backup, to] = ["backup.db", "extracted"].map(|name| dir.join(name).display().to_string());
     quire_json(&["backup", &backup, "--db", "counter.files", "--http-addr", http]);
-    assert!(
-        std::process::Command::new("sqlite3")
-            .args([&backup, "-Ax"])
-            .current_dir(dir)
-            .status()
-            .unwrap()
-            .success()
-    );
+    assert!(Command::new("sqlite3").args([&backup, "-Ax"]).current_dir(dir).status().unwrap().success());
     assert!(quire(&["db", "extract", "data/d/f", "--backup", &backup, "--output", &to]).status.success());
     for file in ["data/d/f", "extracted"] {
         assert!(fs::read_to_string(dir.join(file)).unwrap() == "f".repeat(600_000), "{file}");
@@ -843,7 +843,7 @@ fn new_copies_of_an_apps_files_are_private() {
         touch restored.db.quire-partial; "$0" restore --archive "$1" --db counter.files restored.db
         "$0" restore --archive "$1" --all restored; "$0" restore --archive "$1" --db app restored-app.db
         touch old.db; "$0" backup old.db --db counter.files --force"#;
-    let mut command = std::process::Command::new("sh");
+    let mut command = Command::new("sh");
     command.args(["-c", script]).arg(&programs().quire).arg(&url).current_dir(out.path());
     let output = command.env("QUIRE_HTTP_ADDR", &site.test.node(1).http).output().unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);

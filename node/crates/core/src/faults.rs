@@ -221,6 +221,8 @@ causes! {
     ProxyAtLimit: App, Degraded;
     /// Responses or commits wait long for an app's files to be stored.
     FilesSlow: App, Degraded;
+    /// An app's directories exceed the limit on inotify watches. A hint while they are merely near it.
+    FewWatches: App, Warning;
     /// An app writes databases that aren't replicated.
     DatabaseUnreplicated: App, Warning;
     /// A machine can't store or restore an app's files.

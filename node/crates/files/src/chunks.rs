@@ -74,14 +74,15 @@ impl FileTable {
         Ok(())
     }
 
-    /// The nodes that lack an extent or its bytes. This reads only indexes.
-    pub(super) fn incomplete_nodes(&self) -> rusqlite::Result<Vec<i64>> {
-        let mut nodes = self.db.prepare(
-            "SELECT id FROM nodes WHERE size > (
+    /// The first nodes after an id, and whether each has all its extents and their bytes. This reads only indexes.
+    pub(super) fn check_nodes(&self, after: i64, count: i64) -> rusqlite::Result<Vec<(i64, bool)>> {
+        let mut nodes = self.db.prepare_cached(
+            "SELECT id, size <= (
                  SELECT ifnull(sum(extents.size), 0) FROM extents WHERE node = nodes.id
-                 AND (extents.hash IN (SELECT hash FROM chunks) OR extents.hash IN (SELECT hash FROM members)))",
+                 AND (extents.hash IN (SELECT hash FROM chunks) OR extents.hash IN (SELECT hash FROM members)))
+             FROM nodes WHERE id > ? ORDER BY id LIMIT ?",
         )?;
-        nodes.query_map([], |row| row.get(0))?.collect()
+        nodes.query_map([after, count], |row| row.try_into())?.collect()
     }
 
     pub(super) fn has_chunk(&self, hash: &Sha256) -> rusqlite::Result<bool> {

@@ -4,6 +4,10 @@
 //! read meanwhile. The others are then read through their descriptors, up to those sizes. So an index never names a file
 //! that the cut lacks, however long storing takes. Only an overwrite in place can be newer than the cut; if other files
 //! have changed too, the cut is taken again.
+//!
+//! [Unwatched](super::watches) directories are listed before and after that. If the later listing finds nothing new, they too
+//! had their state at that instant. Otherwise the cut is taken again. If they keep changing, it finally gains only their new
+//! names, so it still has a file that was moved, and one that an earlier change refers to.
 
 use super::attributes::Accounts;
 use super::chunks::FileExtent;
@@ -30,6 +34,8 @@ const MAX_QUIET_ROUNDS: usize = 64;
 const MAX_ROUNDS: usize = 10_000;
 /// How often a cut is taken while files are overwritten. The last copy is stored, until the next event.
 const MAX_ATTEMPTS: usize = 3;
+/// How often unwatched directories are listed after a cut.
+const MAX_LISTINGS: usize = 8;
 
 /// What a name is in a cut.
 pub(super) enum CutEntry {
@@ -48,9 +54,24 @@ pub(super) struct SeenFile {
     pub is_unsettled: bool,
     /// Whether `attributes` are the stored ones, which this machine couldn't give it.
     pub is_unrestored: bool,
+    /// Whether it has another hard link.
+    pub is_linked: bool,
     /// Set if a process has it open for writing.
     pub open: Option<OpenFileState>,
     pub consistency: Consistency,
+}
+
+impl CutEntry {
+    /// Whether the name may differ from the index once this is stored, without any event.
+    pub(super) fn is_suspect(&self) -> bool {
+        match self {
+            CutEntry::Absent => false,
+            CutEntry::Hidden => true,
+            CutEntry::Present(file) => {
+                file.fingerprint.changed.is_none() || file.is_unrestored || file.is_linked
+            }
+        }
+    }
 }
 
 pub(super) enum SeenExtents {
@@ -70,6 +91,31 @@ pub(super) struct Cut<'a> {
 /// Takes the cut of all directories, and stages its chunks.
 pub(super) fn take(cuts: &mut [Cut<'_>], transaction: &mut FileTransaction<'_>) -> anyhow::Result<()> {
     let accounts = &mut Accounts::new();
+    for listing in 1.. {
+        take_watched(cuts, accounts, transaction)?;
+        if !cuts.iter().any(|cut| cut.watcher.has_taken()) {
+            break;
+        }
+        let mut has_changed = false;
+        for cut in &mut *cuts {
+            has_changed |= cut.watcher.list_unwatched(cut.root, transaction.progress)?;
+        }
+        if !has_changed {
+            break;
+        }
+        if listing == MAX_LISTINGS {
+            return cuts.iter_mut().try_for_each(|cut| cut.add_new_names(accounts, transaction));
+        }
+    }
+    Ok(())
+}
+
+/// Adds the due names, until no event intervenes.
+fn take_watched(
+    cuts: &mut [Cut<'_>],
+    accounts: &mut Accounts,
+    transaction: &mut FileTransaction<'_>,
+) -> anyhow::Result<()> {
     for _ in 0..MAX_ATTEMPTS {
         for round in 0.. {
             cuts.iter_mut().for_each(|cut| cut.watcher.poll_again(cut.root));
@@ -127,7 +173,35 @@ impl<'a> Cut<'a> {
         accounts: &mut Accounts,
         transaction: &mut FileTransaction<'_>,
     ) -> anyhow::Result<()> {
-        let mut due = self.watcher.take(self.root, accounts, transaction.progress)?;
+        let due = self.watcher.take(self.root, accounts, transaction.progress)?;
+        self.inspect(due, accounts, transaction)
+    }
+
+    /// Adds the due names that are new. All stay due, as a new name may be left out with its directory.
+    fn add_new_names(
+        &mut self,
+        accounts: &mut Accounts,
+        transaction: &mut FileTransaction<'_>,
+    ) -> anyhow::Result<()> {
+        let mut new = Vec::new();
+        for (name, change) in self.watcher.take(self.root, accounts, transaction.progress)? {
+            let is_new = match self.seen.get(&name) {
+                Some(entry) => matches!(entry, CutEntry::Absent),
+                None => self.root.index.get(&name).is_none(),
+            };
+            new.extend(is_new.then(|| (name.clone(), change)));
+            self.watcher.mark(name, change);
+        }
+        self.inspect(new, accounts, transaction)?;
+        self.read_open_files(transaction).map(drop)
+    }
+
+    fn inspect(
+        &mut self,
+        mut due: Vec<(PathBuf, ContentChange)>,
+        accounts: &mut Accounts,
+        transaction: &mut FileTransaction<'_>,
+    ) -> anyhow::Result<()> {
         due.reverse();
         while let Some((name, change)) = due.pop() {
             transaction.progress.advance()?;
@@ -217,9 +291,8 @@ impl<'a> Cut<'a> {
             attributes.acl.take_if(|acl| acl.is_empty());
         }
         let is_racy = !attributes.is_dir() && now.is_in_current_tick()?;
-        let is_changed_link = !attributes.is_dir()
-            && file.metadata.nlink() > 1
-            && index.get(name).is_none_or(|it| it.fingerprint != now);
+        let is_linked = !attributes.is_dir() && file.metadata.nlink() > 1;
+        let is_changed_link = is_linked && index.get(name).is_none_or(|it| it.fingerprint != now);
         let mut seen = SeenFile {
             fingerprint: Fingerprint { changed: now.changed.filter(|_| !is_racy && !is_open), ..now },
             attributes,
@@ -227,6 +300,7 @@ impl<'a> Cut<'a> {
             extents: SeenExtents::New(Vec::new()),
             is_unsettled: !is_open && (is_racy || is_changed_link),
             is_unrestored: unrestored.is_some(),
+            is_linked,
             open: is_open.then(|| OpenFileState::new(now)),
             consistency: Consistency::Inspected,
         };

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::OsStr;
 use std::fs::Metadata;
 use std::hash::{BuildHasher as _, RandomState};
-use std::ops::Bound::{Included, Unbounded};
+use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -227,12 +227,14 @@ impl Index {
         Index { path, boot: boot.to_owned(), state: RefCell::new(state) }
     }
 
-    /// Reads the index again if another runner has saved it.
-    pub(super) fn refresh(&mut self) {
-        let saved = &self.state.get_mut().file;
-        if saved.as_ref().is_some_and(|(file, read)| data_version(file).is_ok_and(|now| now != *read)) {
+    /// Reads the index again if another runner has saved it. Returns whether one has.
+    pub(super) fn refresh(&mut self) -> bool {
+        let saved = self.state.get_mut().file.as_ref();
+        let has_changed = saved.is_some_and(|(file, read)| data_version(file).is_ok_and(|now| now != *read));
+        if has_changed {
             *self = Index::open(self.path.clone(), &self.boot);
         }
+        has_changed
     }
 
     /// A random name of this index.
@@ -290,6 +292,14 @@ impl Index {
         self.state.borrow().files.get(name).cloned()
     }
 
+    pub(super) fn fingerprint(&self, name: &Path) -> Option<Fingerprint> {
+        self.state.borrow().files.get(name).map(|it| it.fingerprint)
+    }
+
+    pub(super) fn is_directory(&self, name: &Path) -> bool {
+        self.state.borrow().files.get(name).is_some_and(|it| it.file.attributes.is_dir())
+    }
+
     pub(super) fn path_of(&self, id: i64) -> Option<PathBuf> {
         self.state.borrow().paths.get(&id).cloned()
     }
@@ -326,6 +336,25 @@ impl Index {
     /// The names at and below a path; the empty one is the top.
     pub(super) fn names_at(&self, top: &Path) -> Vec<PathBuf> {
         at_and_below(&self.state.borrow().files, top).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// The entries of a directory.
+    pub(super) fn children(&self, directory: &Path) -> Vec<PathBuf> {
+        let state = self.state.borrow();
+        let names = at_and_below(&state.files, directory).map(|(name, _)| name);
+        names.filter(|name| name.parent() == Some(directory)).cloned().collect()
+    }
+
+    pub(super) fn names_where(&self, is_wanted: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
+        self.state.borrow().files.keys().filter(|name| is_wanted(name)).cloned().collect()
+    }
+
+    /// The first files after a name, with their fingerprints. Directories are left out.
+    pub(super) fn files_after(&self, name: &Path, count: usize) -> Vec<(PathBuf, Fingerprint)> {
+        let state = self.state.borrow();
+        let later = state.files.range::<Path, _>((Excluded(name), Unbounded));
+        let files = later.filter(|(_, it)| !it.file.attributes.is_dir());
+        files.take(count).map(|(name, it)| (name.clone(), it.fingerprint)).collect()
     }
 
     pub(super) fn set(&self, name: &Path, file: Option<Indexed>) {

@@ -7,6 +7,8 @@
 //! | module | what it does |
 //! |---|---|
 //! | `replica` | a machine's role: follows, takes over, flushes |
+//! | `baseline` | lets a change of roles look only at what has changed |
+//! | `watches` | the inotify watches, and their limit |
 //! | `watcher`, `cut`, `content`, `blocks`, `publish`, `transaction`, `store` | from the directory to the database |
 //! | `open`, `recent`, `file_system`, `truncation`, `torn` | finds the changes that inotify doesn't report, and those that can't be stored in time |
 //! | `restore`, `aside` | from the database to the directory |
@@ -22,6 +24,7 @@
 mod acl;
 mod aside;
 mod attributes;
+mod baseline;
 mod blocks;
 pub mod browse;
 mod chunks;
@@ -53,6 +56,7 @@ mod tree;
 mod truncation;
 mod version;
 mod watcher;
+mod watches;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use progress::WorkProgress;
@@ -82,6 +86,9 @@ pub use version::file_clock;
 
 /// How often a standby looks for changes, and the active machine stores those that nothing waits for.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Without enough watches, each such round lists directories. The next one waits this many times as long, up to a limit.
+const LISTING_PAUSE_FACTOR: u32 = 4;
+const MAX_LISTING_PAUSE: Duration = Duration::from_secs(5);
 /// The delay after a failure.
 pub const RETRY_BACKOFF: Duration = Duration::from_secs(3);
 /// How often the node hears of a flush that makes progress.
@@ -226,10 +233,11 @@ impl Files {
         let _cancel = CancelGuard(Some(&self.progress));
         loop {
             let replica = self.replica.clone().lock_owned().await;
-            let is_active = replica.is_active();
-            let step = self.run(replica, move |replica| match is_active {
-                true => replica.flush(false),
-                false => replica.follow().map(|()| false),
+            let (is_active, began) = (replica.is_active(), Instant::now());
+            let lists = is_active && replica.lacks_watches();
+            let step = self.run(replica, move |replica| {
+                replica.check_watches();
+                if is_active { replica.flush(false) } else { replica.follow().map(|()| false) }
             });
             let mut step = std::pin::pin!(step);
             let result = match timeout(MAX_READY_DELAY, &mut step).await {
@@ -244,6 +252,10 @@ impl Files {
                 }
             };
             match result {
+                Ok(_) if lists => {
+                    sleep((LISTING_PAUSE_FACTOR * began.elapsed()).clamp(POLL_INTERVAL, MAX_LISTING_PAUSE))
+                        .await
+                }
                 Ok(true) => {}
                 Ok(false) => sleep(POLL_INTERVAL).await,
                 Err(_) => sleep(RETRY_BACKOFF).await,
@@ -409,7 +421,7 @@ impl Files {
         let replica = self.replica.clone().lock_owned().await;
         let flushes = has_claim && self.divergence.borrow().is_none();
         let ended = self.run(replica, move |replica| {
-            replica.rescan();
+            replica.prepare_stop();
             let flushed = if flushes { replica.flush(true).map(drop) } else { Ok(()) };
             replica.stand_by();
             flushed

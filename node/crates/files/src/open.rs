@@ -47,6 +47,7 @@ const NO_FILE_LEASE: &str = "writes through a memory mapping to other users' fil
                         run quire run as their owner, or with CAP_LEASE";
 const OVERLAY: &str =
     "on overlayfs, writes through a memory mapping may be stored late once the file is closed; use a volume";
+const UNWATCHED: &str = "without enough inotify watches, writes through a memory mapping may be stored late";
 const OTHER_FILE_SYSTEM: &str = "on this file system, writes through a memory mapping may be stored late";
 
 /// An open file, as it was last read.
@@ -138,6 +139,13 @@ impl OpenFiles {
 
     pub(super) fn names(&self) -> impl Iterator<Item = &PathBuf> {
         self.files.keys()
+    }
+
+    /// Forgets the files that are open or in use, and returns their names.
+    pub(super) fn clear(&mut self) -> Vec<PathBuf> {
+        self.torn = TornFiles::default();
+        let recent = std::mem::take(&mut self.recent).into_unchanged();
+        std::mem::take(&mut self.files).into_keys().chain(recent).collect()
     }
 
     /// Whether it costs little to treat a closed file of this size as open.
@@ -273,13 +281,21 @@ impl OpenFiles {
     }
 
     /// The files whose changes may be stored only after the commit that follows them, and those that are `torn`.
-    pub(super) fn unverified(&self, root: &Root, torn: &BTreeMap<i64, TornSince>) -> Vec<UnverifiedFile> {
+    pub(super) fn unverified(
+        &self,
+        root: &Root,
+        torn: &BTreeMap<i64, TornSince>,
+        has_unwatched: bool,
+    ) -> Vec<UnverifiedFile> {
         let entry = |path: &Path, reason: &str| UnverifiedFile {
             path: path.to_string_lossy().chars().take(MAX_PATH_CHARS).collect(),
             reason: reason.into(),
         };
         let mut entries = Vec::new();
         match self.file_system {
+            FileSystem::Local | FileSystem::Overlay if has_unwatched => {
+                entries.push(entry(&root.path, UNWATCHED))
+            }
             FileSystem::WriteProtecting | FileSystem::Local => {}
             FileSystem::Overlay => entries.push(entry(&root.path, OVERLAY)),
             FileSystem::Other => entries.push(entry(&root.path, OTHER_FILE_SYSTEM)),

@@ -36,6 +36,11 @@ impl WorkProgress {
         std::mem::replace(seen, steps) != steps || self.is_waiting_for_node.load(Relaxed)
     }
 
+    #[cfg(test)]
+    pub(super) fn steps(&self) -> u64 {
+        self.steps.load(Relaxed)
+    }
+
     pub(super) fn set_cancelled(&self, is_cancelled: bool) {
         self.is_cancelled.store(is_cancelled, Relaxed);
     }

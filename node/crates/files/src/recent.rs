@@ -72,6 +72,10 @@ impl RecentFiles {
         changed
     }
 
+    pub(super) fn into_unchanged(self) -> impl Iterator<Item = PathBuf> {
+        self.unchanged.into_keys()
+    }
+
     /// The unchanged files whose lease is due.
     pub(super) fn expired(&self) -> Vec<PathBuf> {
         let files =

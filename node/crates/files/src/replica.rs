@@ -2,25 +2,34 @@
 //! [`Replica::is_flushed`] block.
 
 use super::attributes::Accounts;
+use super::baseline::{self, Baseline};
 use super::index::Indexed;
 use super::progress::WorkProgress;
 use super::restore::Restore;
-use super::root::{Found, Root, ScannedFile};
+use super::root::{Found, Root};
 use super::rules::{abridge, is_lock_file};
 use super::store::ActiveStore;
 use super::table::{FileTable, MAX_LAG, Owner};
 use super::transaction::{Diverged, OwnerState};
 use super::tree::path_of;
-use super::version::{FileContent, Fingerprint, Sha256, StoredFile};
+use super::version::Fingerprint;
+use super::watcher::Watcher;
+use super::watches::{WatchLimit, Watches};
 use anyhow::{Context as _, bail, ensure};
 use quire_node_apps::{CostlyFile, UnverifiedFile};
+use quire_node_core::faults::FaultCause;
 use quire_node_local::databases::Databases;
+use quire_node_local::faults::{self, RaisedFault};
+use quire_node_local::note;
 use quire_node_util::files::exists;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// How often the limit on watches is read, as the user may raise it.
+const WATCH_LIMIT_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct Replica {
     /// The database's name.
@@ -31,6 +40,11 @@ pub(super) struct Replica {
     /// Closed after each error, which also rolls back.
     table: Option<FileTable>,
     role: Role,
+    /// Those of the roots, in their order. While this machine is active, its store has their watchers.
+    baselines: Vec<Option<Baseline>>,
+    /// When the watches were last counted, and what the status says about them.
+    watches_checked_at: Instant,
+    watch_warning: Option<(String, RaisedFault)>,
     /// The first replicated lock files at the last takeover. They may keep the app from starting.
     pub lock_files: Vec<String>,
 }
@@ -47,53 +61,48 @@ pub(super) fn is_last_owner(root: &Root, owner: &Owner) -> bool {
 }
 
 /// The files whose content differs from the index.
-fn find_strays(root: &Root, progress: &WorkProgress) -> anyhow::Result<Vec<(PathBuf, Fingerprint)>> {
+fn find_strays(
+    root: &Root,
+    baseline: &mut Option<Baseline>,
+    progress: &WorkProgress,
+) -> anyhow::Result<Vec<(PathBuf, Fingerprint)>> {
+    let differences = match baseline {
+        Some(known) => known.watcher.differences(root, progress).inspect_err(|_| *baseline = None)?,
+        None => Watcher::new(root)?.differences(root, progress)?,
+    };
     let mut strays = Vec::new();
-    let mut visit = |name: PathBuf, found: Option<ScannedFile<'_>>| {
-        let Some((_, found)) = found.filter(|(_, found)| found.is_file()) else { return Ok(()) };
+    for name in differences {
         let indexed = root.index.get(&name);
-        if indexed.as_ref().is_some_and(|it| it.fingerprint == Fingerprint::of(found)) {
-            return Ok(());
-        }
-        if let Found::Present(local) = root.inspect(&name)?
+        if let Found::Present(local) = root.find(&name)?
+            && local.metadata.is_file()
+            && indexed.as_ref().is_none_or(|it| it.fingerprint != Fingerprint::of(&local.metadata))
             && local.matches([indexed.map(|it| it.file.content)], progress)? == [false]
         {
             strays.push((root.path.join(name), Fingerprint::of(&local.metadata)));
         }
-        Ok(())
-    };
-    root.scan(Path::new(""), &mut |_, _| Ok(()), &mut visit)?;
+    }
     Ok(strays)
 }
 
 /// Makes a directory's index refer to the database's present state. Returns whether its files are still known.
-fn advance_index(root: &Root, table: &FileTable, is_new: bool) -> anyhow::Result<bool> {
+fn advance_index(
+    root: &Root,
+    baseline: &mut Option<Baseline>,
+    table: &FileTable,
+    is_new: bool,
+) -> anyhow::Result<bool> {
     let (token, seq) = root.index.position();
     root.first_sync.begin(token != 0);
     let continues = !is_new && table.descends_from(token, seq)?;
+    baseline.take_if(|_| !continues);
     root.index.advance((table.token()?, table.last_change()?), continues);
     Ok(continues)
 }
 
-/// Has the next flush read and store the files that are intact here, but incomplete in the database.
-fn mark_incomplete(roots: &[Root], table: &FileTable) -> anyhow::Result<()> {
-    for id in table.incomplete_nodes()? {
-        for Root { index, .. } in roots {
-            if let Some(name) = index.path_of(id)
-                && let Some(Indexed { file, .. }) = index.get(&name)
-            {
-                let content = FileContent { hash: Sha256::default(), ..file.content };
-                index.set(&name, Some(Indexed::unmatched(StoredFile { content, ..file })));
-            }
-        }
-    }
-    Ok(())
-}
-
 /// The paths of a directory's replicated lock files.
 fn lock_files(root: &Root) -> impl Iterator<Item = PathBuf> {
-    let names = root.index.names_at(Path::new("")).into_iter();
-    names.filter(|name| is_lock_file(name) && root.exclusion(name).is_none()).map(|name| root.path.join(name))
+    let names = root.index.names_where(is_lock_file).into_iter();
+    names.filter(|name| root.exclusion(name).is_none()).map(|name| root.path.join(name))
 }
 
 impl Replica {
@@ -106,6 +115,9 @@ impl Replica {
         Replica {
             name,
             databases,
+            baselines: roots.iter().map(|_| None).collect(),
+            watches_checked_at: Instant::now(),
+            watch_warning: None,
             roots,
             progress,
             table: None,
@@ -129,7 +141,7 @@ impl Replica {
                 return table.execute("ROLLBACK").map(|()| false);
             }
             let owner = |root: &Root| {
-                advance_index(root, &table, true)?;
+                advance_index(root, &mut None, &table, true)?;
                 Ok(Owner { claim: 0, machine: root.index.id(), boot: root.boot.clone(), is_complete: false })
             };
             let owners = replica.roots.iter().map(owner).collect::<anyhow::Result<Vec<_>>>()?;
@@ -139,22 +151,25 @@ impl Replica {
 
     /// Runs `work` while no other runner changes the directories.
     fn with_locks<T>(&mut self, work: impl FnOnce(&mut Replica) -> anyhow::Result<T>) -> anyhow::Result<T> {
-        let lock = |root: &mut Root| {
+        let lock = |(root, baseline): (&mut Root, &mut Option<Baseline>)| {
             root.try_lock().with_context(|| format!("another command uses {}", root.path.display()))?;
             root.follow_working_directory();
-            let is_replaced = !root.is_present();
+            let (known, is_replaced) = (baseline.take(), !root.is_present());
             if is_replaced {
                 root.reopen(false)?;
             }
-            root.attach_index().map(|()| is_replaced)
+            if !root.attach_index()? && !is_replaced {
+                *baseline = known;
+            }
+            Ok(is_replaced)
         };
-        let result =
-            self.roots.iter_mut().map(lock).collect::<anyhow::Result<Vec<bool>>>().and_then(|replaced| {
-                if replaced.contains(&true) {
-                    self.role = Role::Standby(None);
-                }
-                work(self)
-            });
+        let locked = self.roots.iter_mut().zip(&mut self.baselines).map(lock);
+        let result = locked.collect::<anyhow::Result<Vec<bool>>>().and_then(|replaced| {
+            if replaced.contains(&true) {
+                self.role = Role::Standby(None);
+            }
+            work(self)
+        });
         if result.is_err() {
             self.stand_by();
         } else if !self.is_active() {
@@ -167,9 +182,12 @@ impl Replica {
         self.roots.iter().for_each(Root::unlock);
     }
 
-    /// Stops storing changes. The next call of [`Replica::follow`] compares all files.
+    /// Stops storing changes. The next call of [`Replica::follow`] also undoes local changes.
     pub(super) fn stand_by(&mut self) {
-        (self.role, self.table) = (Role::Standby(None), None);
+        self.table = None;
+        if let Role::Active(store) = std::mem::replace(&mut self.role, Role::Standby(None)) {
+            self.baselines = store.into_baselines(&self.roots).map(Some).collect();
+        }
         self.unlock();
     }
 
@@ -228,7 +246,8 @@ impl Replica {
                 replica.apply_changes(&table)?;
                 replica.table = Some(table);
             }
-            Ok(())
+            let mut baselines = replica.roots.iter().zip(&mut replica.baselines);
+            baselines.try_for_each(|(root, it)| baseline::maintain(it, root, &replica.progress))
         })
     }
 
@@ -238,12 +257,13 @@ impl Replica {
     pub(super) fn check_strays(&mut self, job_began: Option<i64>) -> anyhow::Result<Vec<String>> {
         let Role::Standby(Some((owners, _))) = &self.role else { return Ok(Vec::new()) };
         let mut strays = Vec::new();
-        for root in &self.roots {
+        for (root, baseline) in self.roots.iter().zip(&mut self.baselines) {
             if owners.get(&root.label).is_none_or(|owner| is_last_owner(root, owner)) {
                 continue;
             }
-            let (older, newer): (Vec<_>, Vec<_>) =
-                find_strays(root, &self.progress)?.into_iter().partition(|(_, it)| it.changed < job_began);
+            let (older, newer): (Vec<_>, Vec<_>) = find_strays(root, baseline, &self.progress)?
+                .into_iter()
+                .partition(|(_, it)| it.changed < job_began);
             // An older file may be that of a job before this runner's start, so it leaves the mark as it is.
             if job_began.is_some() && (!newer.is_empty() || older.is_empty()) {
                 root.first_sync.set_pending(!newer.is_empty());
@@ -269,14 +289,13 @@ impl Replica {
             self.check_owners(&state.0)?;
         }
         let ((owners, seq), mut damaged) = (&state, Vec::new());
-        for root in self.roots.iter().filter(|_| since != Some(*seq)) {
+        for (root, known) in self.roots.iter().zip(&mut self.baselines).filter(|_| since != Some(*seq)) {
             if owners.get(&root.label).is_none_or(|owner| is_last_owner(root, owner)) {
                 continue;
             }
-            let restore = Restore::new(root, table, false, &self.progress);
-            damaged.extend(match (advance_index(root, table, false)?, since) {
-                (true, Some(since)) => restore.apply(&table.changes(&root.label, since, &root.index)?)?,
-                _ => restore.all()?,
+            damaged.extend(match (advance_index(root, known, table, false)?, since) {
+                (true, Some(since)) => baseline::follow(known, root, table, since, &self.progress)?,
+                _ => baseline::restore(known, root, table, false, &self.progress)?,
             });
         }
         self.check_intact(damaged)?;
@@ -296,12 +315,12 @@ impl Replica {
             replica.check_owners(&before)?;
             let token = table.token()?;
             let (mut owners, mut damaged) = (Vec::new(), Vec::new());
-            for root in &replica.roots {
+            for (root, known) in replica.roots.iter().zip(&mut replica.baselines) {
                 let last = before.get(&root.label);
                 let is_complete = last.is_some_and(|last| last.is_complete);
-                advance_index(root, &table, last.is_none())?;
+                advance_index(root, known, &table, last.is_none())?;
                 let keeps_changes = !is_complete || last.is_some_and(|last| is_last_owner(root, last));
-                damaged.extend(Restore::new(root, &table, keeps_changes, &replica.progress).all()?);
+                damaged.extend(baseline::restore(known, root, &table, keeps_changes, &replica.progress)?);
                 Restore::new(root, &table, keeps_changes, &replica.progress).set_hidden_files_aside()?;
                 owners.push(Owner { claim, machine: root.index.id(), boot: root.boot.clone(), is_complete });
             }
@@ -315,10 +334,17 @@ impl Replica {
                 convert(&replica.roots, &table)?;
             }
             commit_takeover(&replica.roots, &table, &owners)?;
-            mark_incomplete(&replica.roots, &table)?;
-            let mut store = ActiveStore::new(&replica.roots, OwnerState { claim, seq, is_confirmed: true })?;
+            let watchers = replica.baselines.iter_mut().map(|known| known.take().map(|it| it.watcher));
+            let watchers = watchers.collect::<Option<_>>().context("a directory was not restored")?;
+            let mut store = ActiveStore::new(watchers, OwnerState { claim, seq, is_confirmed: true });
+            store.mark_incomplete(&replica.roots, &table)?;
             let progress = &replica.progress;
             [&progress.found_bytes, &progress.read_bytes].iter().for_each(|bytes| bytes.store(0, Relaxed));
+            replica
+                .roots
+                .iter()
+                .zip(&store.watchers)
+                .for_each(|(root, it)| it.count_due_bytes(root, progress));
             store.flush(&mut replica.roots, &table, progress, true)?;
             if owners.iter().any(|owner| !owner.is_complete) {
                 owners.iter_mut().for_each(|owner| owner.is_complete = true);
@@ -338,10 +364,40 @@ impl Replica {
         self.table.is_some() && store.is_flushed(&self.roots, until)
     }
 
-    /// Has the next flush compare all files, to find changes that cause no event.
-    pub(super) fn rescan(&mut self) {
+    /// Has the next flush look for changes that cause no event.
+    pub(super) fn prepare_stop(&mut self) {
         if let Role::Active(store) = &mut self.role {
-            store.rescan();
+            store.prepare_stop(&self.roots);
+        }
+    }
+
+    fn watches(&self) -> impl Iterator<Item = &Watches> {
+        let active = if let Role::Active(store) = &self.role { &store.watchers[..] } else { &[] };
+        let standing_by = self.baselines.iter().flatten().map(|baseline| &baseline.watcher);
+        active.iter().chain(standing_by).map(|watcher| &watcher.watches)
+    }
+
+    /// Whether each flush has to list directories.
+    pub(super) fn lacks_watches(&self) -> bool {
+        self.watches().any(Watches::has_unwatched)
+    }
+
+    /// Reads the limit on watches again if that is due, and reports whether it is near.
+    pub(super) fn check_watches(&mut self) {
+        if self.watches_checked_at.elapsed() < WATCH_LIMIT_INTERVAL {
+            return;
+        }
+        self.watches_checked_at = Instant::now();
+        let limit = WatchLimit::read();
+        self.roots.iter_mut().for_each(|root| root.watch_limit = limit);
+        let Some((level, warning)) = limit.warning(self.watches()) else {
+            self.watch_warning = None;
+            return;
+        };
+        if self.watch_warning.as_ref().is_none_or(|(problem, _)| *problem != warning.problem) {
+            note!("warning: --files: {warning}");
+            let fault = faults::raise_at(level, FaultCause::FewWatches, &warning.problem, &warning.remedy);
+            self.watch_warning = Some((warning.problem, fault));
         }
     }
 

@@ -25,7 +25,7 @@ use super::ignored;
 use super::index::Indexed;
 use super::legacy;
 use super::progress::WorkProgress;
-use super::root::{Found, LocalFile, Root, ScannedFile};
+use super::root::{Found, LocalFile, Root};
 use super::rules::Skip;
 use super::table::{FileChanges, FileTable};
 use super::tree::{self, TEMPORARY_NAME, is_missing, path_of};
@@ -41,11 +41,10 @@ use quire_node_util::files::beside;
 use quire_node_util::header::has_sqlite_header;
 use quire_node_util::user_files;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::fs::{DirBuilder, File, Metadata};
+use std::fs::{DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering::Relaxed;
 
 pub(super) struct Restore<'a> {
     root: &'a Root,
@@ -140,33 +139,21 @@ impl<'a> Restore<'a> {
         }
     }
 
-    /// Compares all files. Each takeover and each standby begins with this.
-    pub(super) fn all(mut self) -> anyhow::Result<Vec<PathBuf>> {
-        let (root, top) = (self.root, Path::new(""));
-        root.rules.excludes_lock_files.store(self.table.began_as_legacy()?, Relaxed);
-        // A killed runner may have left it.
-        remove_temporary_directory(root)?;
-        let mut wanted: FileChanges = root.index.names_at(top).into_iter().map(|name| (name, None)).collect();
-        wanted.extend(self.table.files(&root.label)?.into_iter().map(|(name, file)| (name, Some(file))));
-        let is_older = |name: &Path, found: &Metadata| {
-            root.index.get(name).is_some_and(|indexed| Fingerprint::of(found).precedes(indexed.fingerprint))
+    /// Removes what a killed runner may have left.
+    pub(super) fn remove_leftovers(&self) -> anyhow::Result<()> {
+        remove_temporary_directory(self.root)
+    }
+
+    /// Like [`Restore::apply`], for all names at which the directory may differ from the database. Each takeover and each
+    /// standby begins with this.
+    pub(super) fn reconcile(mut self, wanted: &FileChanges) -> anyhow::Result<Vec<PathBuf>> {
+        let root = self.root;
+        let is_older = |name: &Path| {
+            let indexed = root.index.fingerprint(name);
+            indexed
+                .is_some_and(|indexed| root.tree.fingerprint(name).is_some_and(|now| now.precedes(indexed)))
         };
-        let mut is_rolled_back = is_older(top, &root.tree.directory.metadata()?);
-        let mut visit = |name: PathBuf, found: Option<ScannedFile<'_>>| {
-            is_rolled_back |= self.keeps_changes && found.is_some_and(|(_, found)| is_older(&name, found));
-            match (root.index.get(&name), found) {
-                (Some(Indexed { fingerprint, file }), Some((path, found)))
-                    if fingerprint == Fingerprint::of(found)
-                        && wanted.get(&name).is_some_and(|wanted| wanted.as_ref() == Some(&file))
-                        && self.accounts.has(path, found, &file.attributes)? =>
-                {
-                    wanted.remove(&name);
-                }
-                (indexed, _) => drop(wanted.entry(name).or_insert(indexed.map(|it| it.file))),
-            }
-            self.progress.advance()
-        };
-        root.scan(top, &mut |_, _| Ok(()), &mut visit)?;
+        let is_rolled_back = self.keeps_changes && wanted.keys().any(|name| is_older(name));
         // Before the first import has ended, the database isn't the newer state.
         if is_rolled_back && self.table.owners()?.get(&root.label).is_some_and(|owner| owner.is_complete) {
             self.keeps_changes = false;
@@ -174,7 +161,7 @@ impl<'a> Restore<'a> {
         if root.first_sync.is_pending() {
             self.first_sync_aside = Some(root.aside().join(super::first_sync::ASIDE_NAME));
         }
-        self.apply(&wanted).inspect(|_| root.first_sync.set_pending(false))
+        self.apply(wanted).inspect(|_| root.first_sync.set_pending(false))
     }
 
     /// Sets the stored files aside that a link to a database hides here, as the first flush replaces them.

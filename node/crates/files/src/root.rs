@@ -13,6 +13,7 @@ use super::progress::WorkProgress;
 use super::rules::{Rules, Skip};
 use super::tree::{TEMPORARY_NAME, Tree, is_missing, path_of};
 use super::version::{BLOCK_BYTES, DATABASE_PREFIX, FileContent, sha256};
+use super::watches::WatchLimit;
 use anyhow::{Context as _, bail, ensure};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl, readlinkat};
@@ -54,6 +55,7 @@ pub(super) struct Root {
     /// The state directory.
     state: File,
     pub boot: String,
+    pub watch_limit: WatchLimit,
 }
 
 /// A path to a file, which is valid while its directory is scanned, and its metadata.
@@ -192,6 +194,7 @@ impl Root {
             state_path,
             state,
             boot,
+            watch_limit: WatchLimit::read(),
         })
     }
 
@@ -207,11 +210,12 @@ impl Root {
         let _ = self.state.unlock();
     }
 
-    /// Makes the index that of this directory. The caller has the lock.
-    pub(super) fn attach_index(&mut self) -> anyhow::Result<()> {
-        self.index.refresh();
+    /// Makes the index that of this directory. The caller has the lock. Returns whether another runner has changed it.
+    pub(super) fn attach_index(&mut self) -> anyhow::Result<bool> {
+        let has_changed = self.index.refresh();
         self.index.set_directory(identity(&self.opened, ' '), false);
-        self.migrate_state().with_context(|| self.path.join(STATE_DIRECTORY).display().to_string())
+        self.migrate_state().with_context(|| self.path.join(STATE_DIRECTORY).display().to_string())?;
+        Ok(has_changed)
     }
 
     /// Moves the state of version 0.3.0 out of the directory.
@@ -279,13 +283,18 @@ impl Root {
         Ok(())
     }
 
-    /// Finds out what a name is, and records whether it is skipped.
+    /// Finds out what a name is.
+    pub(super) fn find(&self, name: &Path) -> io::Result<Found> {
+        match self.open_file(name) {
+            Err(error) if is_missing(&error) => Ok(Found::Missing),
+            Err(error) => Ok(Found::Skipped(skip_for(&error).ok_or(error)?)),
+            found => found,
+        }
+    }
+
+    /// The same, and records whether it is skipped.
     pub(super) fn inspect(&self, name: &Path) -> io::Result<Found> {
-        let found = match self.open_file(name) {
-            Err(error) if is_missing(&error) => Found::Missing,
-            Err(error) => Found::Skipped(skip_for(&error).ok_or(error)?),
-            Ok(found) => found,
-        };
+        let found = self.find(name)?;
         let skip = match &found {
             Found::Skipped(skip) => Some(*skip),
             Found::Present(file) => self.index.unrestored(name, &file.metadata).map(|_| Skip::Owner),
@@ -366,18 +375,30 @@ impl Root {
                 opened => opened.with_context(|| self.path.join(&parent).display().to_string())?,
             };
             watch(&directory, &parent)?;
-            for entry in std::fs::read_dir(path_of(&directory))? {
-                let entry = entry?;
-                let name = parent.join(entry.file_name());
-                if self.rules.record_exclusion(&self.path, &name).is_none() {
-                    let metadata = entry.metadata().ok();
-                    directories.extend(metadata.as_ref().is_some_and(Metadata::is_dir).then(|| name.clone()));
-                    visit(name, Some(entry.path().as_path()).zip(metadata.as_ref()))?;
-                } else if entry.file_type().is_ok_and(|kind| kind.is_dir())
-                    && ignored::keeps_directory(self, &name)
-                {
-                    visit(name, None)?;
-                }
+            self.list(&directory, &parent, &mut |name, found| {
+                directories.extend(found.is_some_and(|(_, found)| found.is_dir()).then(|| name.clone()));
+                visit(name, found)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Passes the entries of one directory to `visit`.
+    pub(super) fn list(
+        &self,
+        directory: &File,
+        parent: &Path,
+        visit: &mut dyn FnMut(PathBuf, Option<ScannedFile<'_>>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        for entry in std::fs::read_dir(path_of(directory))? {
+            let entry = entry?;
+            let name = parent.join(entry.file_name());
+            if self.rules.record_exclusion(&self.path, &name).is_none() {
+                visit(name, Some(entry.path().as_path()).zip(entry.metadata().ok().as_ref()))?;
+            } else if entry.file_type().is_ok_and(|kind| kind.is_dir())
+                && ignored::keeps_directory(self, &name)
+            {
+                visit(name, None)?;
             }
         }
         Ok(())
@@ -388,10 +409,12 @@ impl Root {
         self.state_path.join(ASIDE)
     }
 
-    /// Moves a file or directory to the same name below `to`, or directly into `to` if that path would be too long.
+    /// Moves a file or directory to the same name below `to`, or directly into `to` if that path is too long, or
+    /// leads through an earlier file.
     pub(super) fn set_aside(&self, name: &Path, to: &Path) -> io::Result<()> {
         let mut target = to.join(name);
-        if target.as_os_str().len() > MAX_ASIDE_PATH_BYTES {
+        let is_file = |parent: &Path| to.join(parent).symlink_metadata().is_ok_and(|it| !it.is_dir());
+        if target.as_os_str().len() > MAX_ASIDE_PATH_BYTES || name.ancestors().skip(1).any(is_file) {
             target = to.join(name.file_name().unwrap_or_default());
         }
         super::aside::move_aside(&self.tree.entry(name)?.path, &target)

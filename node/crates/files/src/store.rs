@@ -1,5 +1,6 @@
 //! Stores the active machine's changes in the database: takes a cut, publishes it, and updates the indexes.
 
+use super::baseline::Baseline;
 use super::content::Consistency;
 use super::cut::{self, Cut, CutEntry};
 use super::index::Indexed;
@@ -10,6 +11,7 @@ use super::rules::{MAX_LISTED, MAX_PATH_CHARS};
 use super::table::FileTable;
 use super::torn::{self, TornSince};
 use super::transaction::{Diverged, FileTransaction, OwnerState};
+use super::version::{FileContent, Sha256, StoredFile};
 use super::watcher::{ContentChange, Watcher};
 use anyhow::bail;
 use quire_node_apps::{CostlyFile, UnverifiedFile};
@@ -24,11 +26,15 @@ const REPLACE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const COST_PERIOD: Duration = Duration::from_secs(20);
 const MIN_COST_PERCENT: u8 = 10;
 const MAX_COSTLY_FILES: usize = 3;
+/// How many rows one step checks for their content. Commits wait meanwhile.
+const CHECKED_NODES: i64 = 256;
 
 /// The state of the machine that runs the app. Its lists belong to the roots, in their order.
 pub(super) struct ActiveStore {
-    watchers: Vec<Watcher>,
+    pub watchers: Vec<Watcher>,
     pub position: OwnerState,
+    /// The last row that was checked for its content; `None` once all are.
+    last_checked: Option<i64>,
     /// The names to look at once more.
     unsettled: Vec<Vec<PathBuf>>,
     /// The marks of torn content, as of the last flush.
@@ -42,16 +48,31 @@ pub(super) struct ActiveStore {
 }
 
 impl ActiveStore {
-    pub(super) fn new(roots: &[Root], position: OwnerState) -> anyhow::Result<ActiveStore> {
-        Ok(ActiveStore {
-            watchers: roots.iter().map(Watcher::new).collect::<Result<_, _>>()?,
+    /// The first flush stores all that differs from the indexes.
+    pub(super) fn new(mut watchers: Vec<Watcher>, position: OwnerState) -> ActiveStore {
+        for watcher in &mut watchers {
+            watcher.mark_suspects();
+            watcher.mark(PathBuf::new(), ContentChange::Scanned);
+        }
+        ActiveStore {
+            unsettled: vec![Vec::new(); watchers.len()],
+            watchers,
             position,
-            unsettled: vec![Vec::new(); roots.len()],
+            last_checked: Some(0),
             torn: BTreeMap::new(),
             last_barrier: None,
             costs: HashMap::new(),
             costs_since: Instant::now(),
             costly: Vec::new(),
+        }
+    }
+
+    /// What remains known once the app has ended, even if its last changes weren't stored.
+    pub(super) fn into_baselines(self, roots: &[Root]) -> impl Iterator<Item = Baseline> {
+        let seq = self.position.seq;
+        roots.iter().zip(self.watchers).map(move |(root, mut watcher)| {
+            watcher.stand_by();
+            Baseline { watcher, position: Some((root.index.position().0, seq)) }
         })
     }
 
@@ -62,7 +83,10 @@ impl ActiveStore {
         }
         for (root, watcher) in roots.iter().zip(&mut self.watchers) {
             watcher.read_events(root);
-            if watcher.has_many_unprobed() || watcher.open.untrusted().next().is_some() {
+            if watcher.watches.has_unwatched()
+                || watcher.has_many_unprobed()
+                || watcher.open.untrusted().next().is_some()
+            {
                 return false;
             }
         }
@@ -78,7 +102,7 @@ impl ActiveStore {
     pub(super) fn unverified(&self, roots: &[Root]) -> Vec<UnverifiedFile> {
         let mut files = Vec::new();
         for (root, watcher) in roots.iter().zip(&self.watchers) {
-            files.extend(watcher.open.unverified(root, &self.torn));
+            files.extend(watcher.open.unverified(root, &self.torn, watcher.watches.has_unwatched()));
         }
         let others = files.len().saturating_sub(MAX_LISTED);
         if others > 1 {
@@ -88,10 +112,29 @@ impl ActiveStore {
         files
     }
 
-    /// Has the next flush compare all files, to find changes that cause no event.
-    pub(super) fn rescan(&mut self) {
+    /// Has the next flush look for changes that cause no event.
+    pub(super) fn prepare_stop(&mut self, roots: &[Root]) {
         self.mark_unsettled();
-        self.watchers.iter_mut().for_each(Watcher::rescan);
+        roots.iter().zip(&mut self.watchers).for_each(|(root, watcher)| watcher.prepare_stop(root));
+    }
+
+    /// Has the next flush store those of some files that are intact here, but incomplete in the database.
+    pub(super) fn mark_incomplete(&mut self, roots: &[Root], table: &FileTable) -> anyhow::Result<()> {
+        let Some(last_checked) = self.last_checked else { return Ok(()) };
+        let nodes = table.check_nodes(last_checked, CHECKED_NODES)?;
+        self.last_checked = nodes.last().map(|(id, _)| *id);
+        for (id, _) in nodes.into_iter().filter(|(_, is_complete)| !is_complete) {
+            for (Root { index, .. }, watcher) in roots.iter().zip(&mut self.watchers) {
+                if let Some(name) = index.path_of(id)
+                    && let Some(Indexed { file, .. }) = index.get(&name)
+                {
+                    let content = FileContent { hash: Sha256::default(), ..file.content };
+                    index.set(&name, Some(Indexed::unmatched(StoredFile { content, ..file })));
+                    watcher.mark(name, ContentChange::Replaced);
+                }
+            }
+        }
+        Ok(())
     }
 
     fn mark_unsettled(&mut self) {
@@ -113,6 +156,9 @@ impl ActiveStore {
         self.recover(roots, table)?;
         loop {
             self.follow_replacements(roots)?;
+            for (root, watcher) in roots.iter().zip(&mut self.watchers) {
+                watcher.list_unwatched(root, progress)?;
+            }
             if !is_barrier {
                 self.watchers.iter_mut().for_each(Watcher::probe_open_files);
             }
@@ -217,6 +263,7 @@ impl ActiveStore {
             }
             index.commit(self.position.seq);
             for (name, entry) in cut.seen {
+                cut.watcher.set_suspect(name.clone(), entry.is_suspect());
                 let CutEntry::Present(file) = entry else {
                     cut.watcher.open.torn.record(&name, Consistency::Inspected, began);
                     cut.watcher.open.set(name, None, began);
@@ -241,15 +288,18 @@ impl ActiveStore {
         Ok(())
     }
 
-    /// Compares parts of unverified files, updates the reports, and frees some space. Returns whether more can be freed.
+    /// Looks for what no event reports, updates the reports, and frees some space. Returns whether more can be freed.
     pub(super) fn maintain(
         &mut self,
         roots: &[Root],
         table: &FileTable,
         progress: &WorkProgress,
     ) -> anyhow::Result<bool> {
+        self.mark_incomplete(roots, table)?;
         let mut at_risk = BTreeMap::new();
         for (root, watcher) in roots.iter().zip(&mut self.watchers) {
+            watcher.watch_more(root, progress)?;
+            watcher.sweep_in_background(root);
             if let Some(name) = watcher.open.compare_next(root, progress)? {
                 watcher.mark(name, ContentChange::Replaced);
             }

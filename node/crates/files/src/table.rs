@@ -287,6 +287,11 @@ impl FileTable {
         Ok(all.into_iter().filter_map(|(name, file)| Some((name, file?))).collect())
     }
 
+    /// The row with this id, in format 2.
+    pub(super) fn file(&self, id: i64) -> rusqlite::Result<Option<StoredFile>> {
+        Ok(self.nodes("id = ?", [id])?.pop().map(|node| node.file))
+    }
+
     /// A node's path, if it is below the directory with this label.
     fn path(&self, label: &str, node: &NamedFile, depth: usize) -> anyhow::Result<Option<PathBuf>> {
         let Some(parent) = node.parent else { return Ok((node.name == label).then(PathBuf::new)) };

@@ -5,12 +5,13 @@ mod access;
 mod golden;
 mod ignored;
 mod open;
+mod roles;
 
 use super::acl;
 use super::attributes::Accounts;
+use super::baseline::{self, Baseline};
 use super::extract::Extraction;
 use super::progress::WorkProgress;
-use super::restore::Restore;
 use super::root::Root;
 use super::rules::Rules;
 use super::sqlar::add_archive;
@@ -44,7 +45,9 @@ struct Pair {
     active: [Root; 1],
     store: ActiveStore,
     standby: Root,
+    /// Without this, the standby compares all files.
     followed: Option<i64>,
+    baseline: Option<Baseline>,
     progress: WorkProgress,
 }
 
@@ -108,17 +111,18 @@ impl Pair {
         db.execute_batch("PRAGMA synchronous = OFF").unwrap();
         let (table, progress) = (FileTable::new(db, true).unwrap().unwrap(), WorkProgress::default());
         let (active, standby) = ([open_root(dir.path(), "active")], open_root(dir.path(), "standby"));
-        Restore::new(&active[0], &table, is_last_owner, &progress).all().unwrap();
+        let mut known = None;
+        baseline::restore(&mut known, &active[0], &table, is_last_owner, &progress).unwrap();
         if table.is_legacy().unwrap() {
-            Restore::new(&standby, &table, false, &progress).all().unwrap();
+            baseline::restore(&mut None, &standby, &table, false, &progress).unwrap();
             super::replica::convert(&active, &table).unwrap();
         }
         let owner = Owner { claim: 7, machine: "machine".into(), boot: "boot".into(), is_complete: true };
         table.set_owner("uploads", &owner).unwrap();
         table.record_takeover().unwrap();
         let position = OwnerState { claim: 7, seq: table.last_change().unwrap(), is_confirmed: true };
-        let store = ActiveStore::new(&active, position).unwrap();
-        let mut pair = Pair { dir, table, active, store, standby, followed: None, progress };
+        let store = ActiveStore::new(vec![known.unwrap().watcher], position);
+        let mut pair = Pair { dir, table, active, store, standby, followed: None, baseline: None, progress };
         pair.flush();
         pair
     }
@@ -136,10 +140,13 @@ impl Pair {
     }
 
     fn follow(&mut self) {
-        let restore = Restore::new(&self.standby, &self.table, false, &self.progress);
-        match self.followed.replace(self.table.last_change().unwrap()) {
-            Some(seq) => restore.apply(&self.table.changes("uploads", seq, &self.standby.index).unwrap()),
-            None => restore.all(),
+        let Pair { baseline: known, standby, table, progress, .. } = self;
+        match self.followed.replace(table.last_change().unwrap()) {
+            Some(seq) => baseline::follow(known, standby, table, seq, progress),
+            None => {
+                *known = None;
+                baseline::restore(known, standby, table, false, progress)
+            }
         }
         .unwrap();
     }

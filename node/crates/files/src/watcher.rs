@@ -6,35 +6,30 @@
 //! The events don't tell which files that is: an open has no mode there, and equal events are merged. So each file that was
 //! opened or scanned is *probed*: the kernel is asked whether it has a writer. If it has none, any earlier writer has closed
 //! it, which has caused an event. For files that are in use, that question is [postponed](super::recent).
+//!
+//! [`scan`] finds what no event reports. [`suspects`] lets the watcher outlast a change of roles.
+
+mod scan;
+mod suspects;
 
 use super::attributes::Accounts;
 use super::file_system::FileSystem;
 use super::ignored;
-use super::index::at_and_below;
 use super::open::OpenFiles;
 use super::progress::WorkProgress;
-use super::root::{Found, Root, ScannedFile};
-use super::tree::path_of;
+use super::root::{Found, Root};
 use super::version::Fingerprint;
-use anyhow::anyhow;
+use super::watches::{STRUCTURAL, Watches};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::inotify::{AddWatchFlags as Event, InitFlags, Inotify, InotifyEvent, WatchDescriptor};
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use nix::sys::inotify::{AddWatchFlags as Event, InotifyEvent};
+use scan::Sweep;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering::Relaxed;
 
 const MOUNTS: &str = "/proc/self/mountinfo";
-/// The events that change a directory's entries.
-const STRUCTURAL: Event = Event::IN_MOVE.union(Event::IN_CREATE).union(Event::IN_DELETE);
-const WATCHED: Event = STRUCTURAL
-    .union(Event::IN_OPEN)
-    .union(Event::IN_MODIFY)
-    .union(Event::IN_ATTRIB)
-    .union(Event::IN_CLOSE_WRITE)
-    .union(Event::from_bits_retain(nix::libc::IN_EXCL_UNLINK));
 /// More files are probed only at the beginning of a flush, on a thread that may block.
 const MAX_QUICK_PROBES: usize = 64;
 /// A read of a full queue returns at least this much: its buffer has 4096 bytes, and the longest event 272.
@@ -54,12 +49,16 @@ pub(super) enum ContentChange {
 }
 
 pub(super) struct Watcher {
-    inotify: Inotify,
-    directories: HashMap<WatchDescriptor, PathBuf>,
+    pub watches: Watches,
     /// Names to look at.
     due: BTreeMap<PathBuf, ContentChange>,
     /// Names that were looked at, and aren't committed yet.
     taken: BTreeMap<PathBuf, ContentChange>,
+    /// With unwatched directories: what the running cut has found those names to be.
+    inspected: BTreeMap<PathBuf, Fingerprint>,
+    /// Names that may differ from the index without being due.
+    suspects: BTreeSet<PathBuf>,
+    sweep: Sweep,
     /// Names to probe.
     opened: BTreeSet<PathBuf>,
     /// As of the last commit.
@@ -103,17 +102,16 @@ fn raise(
 impl Watcher {
     /// The first [`Watcher::take`] begins to watch, and compares all files with the index.
     pub(super) fn new(root: &Root) -> anyhow::Result<Watcher> {
-        let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC).map_err(|error| {
-            anyhow!("can't watch files: {error}; raise the sysctl fs.inotify.max_user_instances")
-        })?;
         let (mount_table, mounts, unscanned) =
             (File::open(MOUNTS)?, mounts_below(root), [PathBuf::new()].into());
-        let (directories, due, taken, is_restructured, rename) = Default::default();
+        let (watches, due, taken, inspected, suspects, is_restructured, rename) = Default::default();
         Ok(Watcher {
-            inotify,
-            directories,
+            watches,
             due,
             taken,
+            inspected,
+            suspects,
+            sweep: Sweep::new(),
             opened: BTreeSet::new(),
             open: OpenFiles::new(root)?,
             open_in_cut: BTreeMap::new(),
@@ -124,17 +122,6 @@ impl Watcher {
             mount_table,
             mounts,
         })
-    }
-
-    fn watch(&mut self, directory: &File, name: &Path) -> anyhow::Result<()> {
-        let watch = self.inotify.add_watch(&path_of(directory), WATCHED).map_err(|error| match error {
-            Errno::ENOSPC => {
-                anyhow!("too many directories to watch; raise the sysctl fs.inotify.max_user_watches")
-            }
-            error => anyhow!("can't watch {}: {error}", name.display()),
-        })?;
-        self.directories.insert(watch, name.to_owned());
-        Ok(())
     }
 
     /// Has all files compared with the index.
@@ -231,6 +218,14 @@ impl Watcher {
     ) -> bool {
         let is_open = self.probe(root, name, found, change);
         self.open_in_cut.insert(name.to_owned(), is_open);
+        if self.watches.has_unwatched() {
+            let fingerprint = match found {
+                Found::Present(file) => Fingerprint::of(&file.metadata),
+                Found::Missing => Fingerprint::default(),
+                Found::Skipped(_) => root.tree.fingerprint_or_default(name),
+            };
+            self.inspected.insert(name.to_owned(), fingerprint);
+        }
         is_open
     }
 
@@ -259,24 +254,27 @@ impl Watcher {
 
     /// Reads the events that are queued now, without blocking. A busy app could keep the queue from ever being empty.
     pub(super) fn read_events(&mut self, root: &Root) {
+        // Without an instance, all directories are listed.
+        let Some(inotify) = &self.watches.inotify else { return };
         let mut ready = [
-            PollFd::new(self.inotify.as_fd(), PollFlags::POLLIN),
+            PollFd::new(inotify.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.mount_table.as_fd(), PollFlags::POLLPRI),
         ];
         if poll(&mut ready, PollTimeout::ZERO) == Ok(0) {
             return;
         }
-        if ready[1].any() != Some(false)
-            && std::mem::replace(&mut self.mounts, mounts_below(root)) != self.mounts
-        {
+        let has_new_mounts = ready[1].any() != Some(false)
+            && std::mem::replace(&mut self.mounts, mounts_below(root)) != self.mounts;
+        let queued = rustix::io::ioctl_fionread(inotify);
+        if has_new_mounts {
             self.rescan();
         }
-        let Ok(queued) = rustix::io::ioctl_fionread(&self.inotify) else { return self.rescan() };
+        let Ok(queued) = queued else { return self.rescan() };
         for _ in 0..queued.div_ceil(MIN_READ_BYTES) {
-            match self.inotify.read_events() {
-                Ok(events) => events.into_iter().for_each(|event| self.record(root, event)),
-                Err(Errno::EAGAIN) => return,
-                Err(_) => return self.rescan(),
+            match self.watches.inotify.as_ref().map(|inotify| inotify.read_events()) {
+                Some(Ok(events)) => events.into_iter().for_each(|event| self.record(root, event)),
+                Some(Err(Errno::EAGAIN)) | None => return,
+                Some(Err(_)) => return self.rescan(),
             }
         }
     }
@@ -286,18 +284,21 @@ impl Watcher {
             return self.rescan();
         }
         if mask.contains(Event::IN_IGNORED) {
-            self.directories.remove(&wd);
+            // Its parent may be unwatched, and another directory may have its name and its inode by now.
+            return self.unscanned.extend(self.watches.forget(wd));
         }
         if mask.contains(Event::IN_OPEN | Event::IN_ISDIR) {
             return;
         }
-        let Some(parent) = self.directories.get(&wd).cloned() else { return };
+        let Some(parent) = self.watches.name_of(wd).cloned() else { return };
         // An event without a name is about the directory itself.
         let name = name.map_or_else(|| parent.clone(), |leaf| parent.join(leaf));
         if root.rules.record_exclusion(&root.path, &name).is_some() {
             if mask.contains(Event::IN_ISDIR) && ignored::keeps_directory(root, &name) {
                 self.mark(name, ContentChange::Metadata);
             }
+            // Only its time has changed, for which no commit has to wait.
+            self.suspects.extend(mask.intersects(STRUCTURAL).then_some(parent));
             return;
         }
         if mask.contains(Event::IN_OPEN) {
@@ -316,9 +317,8 @@ impl Watcher {
         }
         if mask.contains(Event::IN_ISDIR | Event::IN_MOVED_FROM) {
             // It may have left the directory. Otherwise the scan of its new name watches it again.
-            for (watch, _) in self.directories.extract_if(|_, directory| directory.starts_with(&name)) {
-                let _ = self.inotify.rm_watch(watch);
-            }
+            let detached = self.watches.detach(&name);
+            self.watches.release(detached);
         }
         if mask.contains(Event::IN_ISDIR)
             && (mask.intersects(STRUCTURAL) || root.rules.has_unreadable(&root.path.join(&name)))
@@ -364,21 +364,7 @@ impl Watcher {
         progress: &WorkProgress,
     ) -> anyhow::Result<Vec<(PathBuf, ContentChange)>> {
         self.is_restructured = false;
-        let unscanned = std::mem::take(&mut self.unscanned);
-        if !unscanned.is_empty() {
-            root.rules.forget_missing();
-        }
-        let mut last_top: Option<&PathBuf> = None;
-        for top in &unscanned {
-            if last_top.is_some_and(|last| top.starts_with(last)) {
-                continue;
-            }
-            last_top = Some(top);
-            if let Err(error) = self.scan(root, top, accounts, progress) {
-                self.unscanned.extend(unscanned.iter().cloned());
-                return Err(error);
-            }
-        }
+        self.scan_all_due(root, accounts, progress)?;
         // Their changes may precede the due ones.
         if std::mem::take(&mut self.reads_untrusted) || !self.due.is_empty() {
             for name in self.open.untrusted() {
@@ -389,55 +375,15 @@ impl Watcher {
         Ok(due.map(|(name, change)| (name.clone(), raise(&mut self.taken, name, change))).collect())
     }
 
-    /// Watches the directories at and below `top`, and marks the names there that differ from the index, or are open.
-    fn scan(
-        &mut self,
-        root: &Root,
-        top: &Path,
-        accounts: &mut Accounts,
-        progress: &WorkProgress,
-    ) -> anyhow::Result<()> {
-        let mut due: HashSet<PathBuf> =
-            root.index.names_at(top).into_iter().chain([top.to_owned()]).collect();
-        let mut unchanged_files = Vec::new();
-        let mut visit = |name: PathBuf, found: Option<ScannedFile<'_>>| {
-            match (root.index.get(&name), found) {
-                (Some(indexed), Some((path, found)))
-                    if indexed.fingerprint == Fingerprint::of(found)
-                        && accounts.is_stored(path, found, &indexed.file.attributes)? =>
-                {
-                    due.remove(&name);
-                    unchanged_files.extend(found.is_file().then_some(name));
-                }
-                _ => {
-                    progress
-                        .found_bytes
-                        .fetch_add(found.map_or(0, |(_, it)| Fingerprint::of(it).size), Relaxed);
-                    due.insert(name);
-                }
-            }
-            progress.advance()
-        };
-        let mut watch = |directory: &File, name: &Path| {
-            self.watch(directory, name)?;
-            // The scan's own opens would overflow the queue, which causes another scan.
-            self.read_events(root);
-            Ok(())
-        };
-        root.scan(top, &mut watch, &mut visit)?;
-        due.extend(at_and_below(&self.taken, top).map(|(name, _)| name.clone()));
-        due.into_iter().for_each(|name| self.mark(name, ContentChange::Scanned));
-        for name in unchanged_files {
-            progress.advance()?;
-            self.mark_if_opened_or_closed(root, name);
-        }
-        self.read_events(root);
-        Ok(())
+    /// Whether the running cut has looked at any name.
+    pub(super) fn has_taken(&self) -> bool {
+        !self.taken.is_empty()
     }
 
     /// Forgets the taken names if they are committed. Otherwise they are due again.
     pub(super) fn settle(&mut self, is_committed: bool) {
         self.open_in_cut.clear();
+        self.inspected.clear();
         let taken = std::mem::take(&mut self.taken).into_iter().filter(|_| !is_committed);
         taken.for_each(|(name, change)| self.mark(name, change));
     }

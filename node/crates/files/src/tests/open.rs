@@ -24,7 +24,7 @@ const LARGE: usize = LARGE_FILE_BYTES as usize;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A process that has a file open.
-struct Writer {
+pub(super) struct Writer {
     appender: File,
     file: File,
     mapping: Option<MmapMut>,
@@ -38,14 +38,14 @@ fn map(file: &File) -> MmapMut {
 }
 
 impl Writer {
-    fn open(path: &Path, is_app: bool) -> Writer {
+    pub(super) fn open(path: &Path, is_app: bool) -> Writer {
         let appender = File::options().append(true).open(path).unwrap();
         let file = File::options().read(true).write(true).open(path).unwrap();
         let children = Vec::from_iter(is_app.then(|| hold_open(appender.try_clone().unwrap())));
         Writer { appender, file, mapping: None, _children: children }
     }
 
-    fn write_mapped(&mut self, offset: usize, data: &[u8]) {
+    pub(super) fn write_mapped(&mut self, offset: usize, data: &[u8]) {
         let end = offset + data.len();
         self.mapping.take_if(|mapping| mapping.len() < end);
         self.mapping.get_or_insert_with(|| map(&self.file))[offset..end].copy_from_slice(data);
@@ -58,7 +58,7 @@ impl Writer {
 
 impl Pair {
     /// What happens before a commit of the app. Returns whether a standby then has the file as it is.
-    fn commit_keeps(&mut self, name: &str) -> bool {
+    pub(super) fn commit_keeps(&mut self, name: &str) -> bool {
         if !self.store.is_flushed(&self.active, Instant::now()) {
             self.store.flush(&mut self.active, &self.table, &self.progress, true).unwrap();
         }
@@ -72,7 +72,7 @@ impl Pair {
         self.maintain();
     }
 
-    fn wait_in_background(&mut self, what: &str, mut condition: impl FnMut(&mut Pair) -> bool) {
+    pub(super) fn wait_in_background(&mut self, what: &str, mut condition: impl FnMut(&mut Pair) -> bool) {
         let began = Instant::now();
         while !condition(self) {
             assert!(began.elapsed() < TIMEOUT, "waited for {what}");
@@ -88,12 +88,12 @@ impl Pair {
         Vec::from_iter(self.active[0].rules.skipped().0.into_iter().map(|file| file.path.into()))
     }
 
-    fn is_write_protecting(&self) -> bool {
+    pub(super) fn is_write_protecting(&self) -> bool {
         FileSystem::of(&self.active[0].tree.directory).unwrap() == FileSystem::WriteProtecting
     }
 
     /// On a file system whose times don't show each mapped write.
-    fn on_tmpfs() -> Pair {
+    pub(super) fn on_tmpfs() -> Pair {
         Pair::open(tempfile::tempdir_in("/dev/shm").unwrap())
     }
 }
@@ -179,6 +179,18 @@ fn each_commit_keeps_random_changes_of_open_files() {
 }
 
 #[test]
+fn each_commit_keeps_random_changes_of_open_files_without_watches() {
+    let rng = &mut Rng::new(seed());
+    for threshold in &THRESHOLDS[..2] {
+        let mut pair = Pair::new();
+        pair.limit_watches(0);
+        if pair.is_write_protecting() {
+            follow_random_writers(pair, rng, *threshold, 100);
+        }
+    }
+}
+
+#[test]
 fn each_commit_keeps_random_changes_of_open_files_on_tmpfs() {
     let rng = &mut Rng::new(seed());
     // A container's /dev/shm has no room for a large file and its copies.
@@ -199,7 +211,7 @@ fn a_mapping_is_found_whenever_it_began() {
     });
     let mut writer = Writer::open(&path, false);
     // A new store misses the event of that open, as after a restart of the runner.
-    pair.store = super::ActiveStore::new(&pair.active, pair.store.position).unwrap();
+    pair.store = super::ActiveStore::new(vec![Watcher::new(&pair.active[0]).unwrap()], pair.store.position);
     pair.flush();
     writer.write_mapped(0, b"first");
     assert!(pair.commit_keeps("d/f"));
@@ -305,7 +317,7 @@ fn an_idle_log_is_reported_instead_of_read_where_times_prove_nothing() {
 }
 
 /// Runs `work` while another thread calls `write` with 1, 2, 3 and so on. The first call has ended by then.
-fn while_writing<T>(mut write: impl FnMut(u64) + Send, work: impl FnOnce() -> T) -> T {
+pub(super) fn while_writing<T>(mut write: impl FnMut(u64) + Send, work: impl FnOnce() -> T) -> T {
     struct StopOnDrop<'a>(&'a AtomicBool);
     impl Drop for StopOnDrop<'_> {
         fn drop(&mut self) {
@@ -506,7 +518,7 @@ fn only_a_truncation_removes_the_marker() {
 fn a_scan_does_not_overflow_the_queue_of_events() {
     let mut pair = Pair::on_tmpfs();
     (0..4500).for_each(|n| fs::create_dir(pair.path(&n.to_string())).unwrap());
-    pair.store.rescan();
+    pair.store.watchers[0].rescan();
     pair.store.flush(&mut pair.active, &pair.table, &pair.progress, true).unwrap();
     assert!(pair.store.is_flushed(&pair.active, Instant::now()));
 }
