@@ -296,6 +296,10 @@ impl Index {
         self.state.borrow().files.get(name).map(|it| it.fingerprint)
     }
 
+    pub(super) fn is_regular(&self, name: &Path) -> bool {
+        self.state.borrow().files.get(name).is_some_and(|it| it.file.attributes.is_regular())
+    }
+
     pub(super) fn is_directory(&self, name: &Path) -> bool {
         self.state.borrow().files.get(name).is_some_and(|it| it.file.attributes.is_dir())
     }

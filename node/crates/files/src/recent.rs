@@ -3,32 +3,55 @@
 //! A lease lasts for a microsecond or two, in which an open for writing fails if it has `O_NONBLOCK`, as that of `touch`
 //! does. No other call tells whether a file has a writer. So files that are in use are assumed to have one, which loses no
 //! change. Each flush has to check those, so their number is limited; any further file gets its lease at once.
+//!
+//! A file that is written once or read once, like an upload, isn't in use. It gets its lease at once, which costs less.
 
 use super::root::Root;
 use super::version::Fingerprint;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// How long a file lease is postponed. No usual timer has this period, so the lease doesn't meet a timer's next open.
 const FILE_LEASE_DELAY: Duration = Duration::from_millis(6300);
-/// The limit of each list. A file costs each commit and response a `stat`.
-const MAX_FILES: usize = 8;
+/// Each of these files costs each commit and response a `stat`.
+const MAX_REOPENED: usize = 128;
+/// A file that is only read is in use while it keeps being among this many of the last ones.
+const MAX_LAST_OPENED: usize = 8;
+/// Links are created without being closed, so that list starts over at this length.
+const MAX_CREATED: usize = 4096;
 
 #[derive(Default)]
 pub(super) struct RecentFiles {
-    /// Stored files that were opened for writing again, and when they were last closed. They count as
+    /// New files that weren't closed yet.
+    created: HashSet<PathBuf>,
+    /// Files that were opened for writing again, and when they were last closed. They count as
     /// [open](super::open).
     reopened: BTreeMap<PathBuf, Instant>,
     /// Files that had no writer when they were stored with this fingerprint, and when they were first opened since. Any
     /// mapping is new, so its first write changes the fingerprint.
     unchanged: BTreeMap<PathBuf, (Fingerprint, Instant)>,
+    /// The last files that were opened while they had no other event, the latest first.
+    last_opened: VecDeque<PathBuf>,
 }
 
 impl RecentFiles {
-    pub(super) fn add_reopened(&mut self, name: &Path) {
-        self.reopened.retain(|_, closed_at| closed_at.elapsed() < FILE_LEASE_DELAY);
-        if self.reopened.len() < MAX_FILES || self.reopened.contains_key(name) {
+    pub(super) fn add_created(&mut self, name: &Path) {
+        if self.created.len() >= MAX_CREATED {
+            self.created.clear();
+        }
+        self.created.insert(name.to_owned());
+    }
+
+    /// Records that a writer has closed a file. `is_cheap` is whether that may count as open.
+    pub(super) fn add_closed(&mut self, name: &Path, is_cheap: bool) {
+        if self.created.remove(name) || !is_cheap {
+            return;
+        }
+        if self.reopened.len() >= MAX_REOPENED && !self.reopened.contains_key(name) {
+            self.reopened.retain(|_, closed_at| closed_at.elapsed() < FILE_LEASE_DELAY);
+        }
+        if self.reopened.len() < MAX_REOPENED || self.reopened.contains_key(name) {
             self.reopened.insert(name.to_owned(), Instant::now());
         }
     }
@@ -37,12 +60,17 @@ impl RecentFiles {
         self.reopened.get(name).is_some_and(|closed_at| closed_at.elapsed() < FILE_LEASE_DELAY)
     }
 
-    /// Returns false if there is no room, or the file isn't known to be unchanged.
+    /// Records an open. Returns false if the file isn't in use, or isn't known to be unchanged.
     pub(super) fn add_unchanged(&mut self, root: &Root, name: &Path) -> bool {
+        let known =
+            self.last_opened.iter().position(|it| it == name).and_then(|at| self.last_opened.remove(at));
+        let is_in_use = known.is_some();
+        self.last_opened.push_front(known.unwrap_or_else(|| name.to_owned()));
+        self.last_opened.truncate(MAX_LAST_OPENED);
         if self.unchanged.contains_key(name) {
             return true;
         }
-        if self.unchanged.len() >= MAX_FILES {
+        if !is_in_use {
             return false;
         }
         let Some(stored) = root.index.get(name) else { return false };
@@ -78,8 +106,9 @@ impl RecentFiles {
 
     /// The unchanged files whose lease is due.
     pub(super) fn expired(&self) -> Vec<PathBuf> {
-        let files =
-            self.unchanged.iter().filter(|(_, (_, opened_at))| opened_at.elapsed() >= FILE_LEASE_DELAY);
+        let files = self.unchanged.iter().filter(|(name, (_, opened_at))| {
+            opened_at.elapsed() >= FILE_LEASE_DELAY || !self.last_opened.contains(name)
+        });
         files.map(|(name, _)| name.clone()).collect()
     }
 }

@@ -90,7 +90,11 @@ impl ActiveStore {
                 return false;
             }
         }
-        self.position.is_confirmed && self.is_idle(roots) && roots.iter().all(Root::is_present)
+        if !self.position.is_confirmed {
+            return false;
+        }
+        roots.iter().zip(&mut self.watchers).for_each(|(root, watcher)| watcher.probe_opened(root));
+        self.watchers.iter().all(Watcher::is_idle) && roots.iter().all(Root::is_present)
     }
 
     fn is_idle(&mut self, roots: &[Root]) -> bool {

@@ -21,6 +21,7 @@ use super::root::{Found, Root};
 use super::version::Fingerprint;
 use super::watches::{STRUCTURAL, Watches};
 use nix::errno::Errno;
+use nix::fcntl::OFlag;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::inotify::{AddWatchFlags as Event, InotifyEvent};
 use scan::Sweep;
@@ -34,6 +35,7 @@ const MOUNTS: &str = "/proc/self/mountinfo";
 const MAX_QUICK_PROBES: usize = 64;
 /// A read of a full queue returns at least this much: its buffer has 4096 bytes, and the longest event 272.
 const MIN_READ_BYTES: u64 = 4096 - 272;
+const MIN_READ_EVENTS: usize = 4096 / 272;
 
 /// What may have happened to a file's content, from the least to the most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -151,6 +153,11 @@ impl Watcher {
     /// Finds all earlier changes, except in the open files whose fingerprints aren't trusted.
     pub(super) fn poll(&mut self, root: &Root) {
         self.read_events(root);
+        self.probe_opened(root);
+    }
+
+    /// The same, if the events were just read.
+    pub(super) fn probe_opened(&mut self, root: &Root) {
         let opened = std::mem::take(&mut self.opened);
         self.find_mapped_writes(root, opened);
     }
@@ -194,13 +201,28 @@ impl Watcher {
 
     fn mark_if_opened_or_closed(&mut self, root: &Root, name: PathBuf) {
         // A cut probes each due file, and reports an error.
-        if self.due.contains_key(&name) {
+        if self.due.contains_key(&name) || self.is_still_closed(root, &name) {
             return;
         }
         let Ok(found) = root.inspect(&name) else { return self.mark(name, ContentChange::Metadata) };
         if self.probe(root, &name, &found, ContentChange::Metadata) != self.counts_as_open(&name) {
             self.mark(name, ContentChange::Written);
         }
+    }
+
+    /// Probes a stored file with the fewest system calls, as each download causes this. False if that proves nothing.
+    fn is_still_closed(&mut self, root: &Root, name: &Path) -> bool {
+        if self.counts_as_open(name) || !root.index.is_regular(name) {
+            return false;
+        }
+        let Ok(file) = root.tree.resolve(name, OFlag::O_NONBLOCK | OFlag::O_NOCTTY) else { return false };
+        // That has caused an event, too. The answer covers all opens up to here.
+        self.read_queue(root);
+        self.opened.remove(name);
+        self.open.recent.remove_unchanged(name);
+        !self.due.contains_key(name)
+            && !self.open.recent.is_reopened(name)
+            && self.open.file_system.has_writer(&file) == Some(false)
     }
 
     /// Whether a name will be recorded as open, unless it becomes due again.
@@ -263,20 +285,39 @@ impl Watcher {
         if poll(&mut ready, PollTimeout::ZERO) == Ok(0) {
             return;
         }
-        let has_new_mounts = ready[1].any() != Some(false)
-            && std::mem::replace(&mut self.mounts, mounts_below(root)) != self.mounts;
-        let queued = rustix::io::ioctl_fionread(inotify);
-        if has_new_mounts {
+        if ready[1].any() != Some(false)
+            && std::mem::replace(&mut self.mounts, mounts_below(root)) != self.mounts
+        {
             self.rescan();
         }
-        let Ok(queued) = queued else { return self.rescan() };
-        for _ in 0..queued.div_ceil(MIN_READ_BYTES) {
-            match self.watches.inotify.as_ref().map(|inotify| inotify.read_events()) {
-                Some(Ok(events)) => events.into_iter().for_each(|event| self.record(root, event)),
-                Some(Err(Errno::EAGAIN)) | None => return,
-                Some(Err(_)) => return self.rescan(),
-            }
+        self.read_queue(root);
+    }
+
+    fn read_queue(&mut self, root: &Root) {
+        if self.read_once(root) < MIN_READ_EVENTS {
+            return;
         }
+        let Some(Ok(queued)) = self.watches.inotify.as_ref().map(rustix::io::ioctl_fionread) else {
+            return self.rescan();
+        };
+        for _ in 0..queued.div_ceil(MIN_READ_BYTES) {
+            self.read_once(root);
+        }
+    }
+
+    /// Returns the number of events.
+    fn read_once(&mut self, root: &Root) -> usize {
+        let events = match self.watches.inotify.as_ref().map(|inotify| inotify.read_events()) {
+            Some(Ok(events)) => events,
+            Some(Err(Errno::EAGAIN)) | None => return 0,
+            Some(Err(_)) => {
+                self.rescan();
+                return 0;
+            }
+        };
+        let count = events.len();
+        events.into_iter().for_each(|event| self.record(root, event));
+        count
     }
 
     fn record(&mut self, root: &Root, InotifyEvent { wd, mask, cookie, name }: InotifyEvent) {
@@ -305,8 +346,11 @@ impl Watcher {
             self.opened.insert(name);
             return;
         }
-        if mask.contains(Event::IN_CLOSE_WRITE) && self.is_reopened(root, &name) {
-            self.open.recent.add_reopened(&name);
+        if mask == Event::IN_CREATE {
+            self.open.recent.add_created(&name);
+        } else if mask == Event::IN_CLOSE_WRITE {
+            let is_cheap = root.index.get(&name).is_none_or(|it| self.open.is_cheap(it.file.content.size));
+            self.open.recent.add_closed(&name, is_cheap);
         }
         // The name becomes due, and the cut probes it.
         self.open.recent.remove_unchanged(&name);
@@ -338,12 +382,6 @@ impl Watcher {
             _ => ContentChange::Metadata,
         };
         self.mark(name, change);
-    }
-
-    /// Whether a stored file was opened again. An upload is opened only once, even if it was stored before its close.
-    fn is_reopened(&self, root: &Root, name: &Path) -> bool {
-        let was_opened = self.opened.contains(name) || self.open.recent.is_reopened(name);
-        was_opened && root.index.get(name).is_some_and(|it| self.open.is_cheap(it.file.content.size))
     }
 
     /// Whether nothing is due.

@@ -5,8 +5,8 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use quire_tests::admin::{quire, quire_json};
 use quire_tests::hosts::skip;
 use quire_tests::http::post;
-use quire_tests::toolchains::require_with_args;
 use quire_tests::programs;
+use quire_tests::toolchains::require_with_args;
 use std::fs;
 use std::process::Command;
 

@@ -11,6 +11,7 @@ use crate::truncation::TruncationDetector;
 use crate::watcher::Watcher;
 use memmap2::MmapMut;
 use quire_raft::rng::{Rng, seed};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
@@ -400,6 +401,39 @@ fn a_file_that_keeps_being_touched_can_always_be_opened() {
     }
 }
 
+/// Regression: only eight files were spared their leases.
+#[test]
+fn many_files_that_keep_being_rewritten_get_no_lease() {
+    let mut pair = Pair::new();
+    let names = Vec::from_iter((0..100).map(|number| number.to_string()));
+    for _ in 0..2 {
+        names.iter().for_each(|name| fs::write(pair.path(name), "content").unwrap());
+    }
+    fs::write(pair.path("upload"), "content").unwrap();
+    pair.flush();
+    // Only a lease could have shown that they are closed.
+    let open = BTreeSet::from_iter(pair.store.watchers[0].open.names().cloned());
+    assert_eq!(open, names.iter().map(PathBuf::from).collect());
+}
+
+/// Regression: each download also paid for the eight files that had been read first.
+#[test]
+fn only_a_file_that_is_read_repeatedly_is_checked_by_later_flushes() {
+    let mut pair = Pair::new();
+    let names = Vec::from_iter((0..20).map(|number| number.to_string()));
+    names.iter().for_each(|name| fs::write(pair.path(name), "content").unwrap());
+    pair.settle(&Vec::from_iter(names.iter().map(String::as_str)));
+    assert!(pair.commit_keeps("0"));
+    for name in &names[1..] {
+        for name in ["0", name] {
+            fs::read(pair.path(name)).unwrap();
+            assert!(pair.store.is_flushed(&pair.active, Instant::now()));
+        }
+    }
+    let expected = Vec::from_iter(pair.is_write_protecting().then(|| PathBuf::from("0")));
+    assert_eq!(pair.store.watchers[0].open.clear(), expected);
+}
+
 /// Regression: a flush read events until there were none, which took seconds.
 #[test]
 fn a_flush_ends_while_files_keep_being_read() {
@@ -422,6 +456,19 @@ fn a_flush_ends_while_files_keep_being_read() {
 }
 
 #[test]
+fn a_mapping_is_found_behind_what_looks_like_one_download() {
+    let mut pair = Pair::new();
+    fs::write(pair.path("f"), [0; 100]).unwrap();
+    pair.settle(&["f"]);
+    let mut writer = Writer::open(&pair.path("f"), false);
+    for text in [b"one", b"two"] {
+        assert!(pair.commit_keeps("f"));
+        writer.write_mapped(0, text);
+    }
+    assert!(pair.commit_keeps("f"));
+}
+
+#[test]
 fn a_mapping_is_found_while_the_lease_of_its_file_is_postponed() {
     for is_touched in [false, true] {
         let mut pair = Pair::new();
@@ -429,6 +476,8 @@ fn a_mapping_is_found_while_the_lease_of_its_file_is_postponed() {
         pair.wait_in_background("a verified file", |pair| {
             pair.active[0].index.get(Path::new("f")).is_some_and(|it| it.fingerprint.changed.is_some())
         });
+        // This puts it in use.
+        assert!(pair.commit_keeps("f") && pair.commit_keeps("f"));
         // The events of all these opens are merged.
         let mut writer = Writer::open(&pair.path("f"), false);
         drop(File::options().read(true).write(is_touched).open(pair.path("f")).unwrap());

@@ -66,7 +66,7 @@ impl Pair {
     }
 
     /// Flushes until the fingerprints of these files count.
-    fn settle(&mut self, names: &[&str]) {
+    pub(super) fn settle(&mut self, names: &[&str]) {
         self.wait_in_background("settled files", |pair| {
             let index = &pair.active[0].index;
             names.iter().all(|name| index.fingerprint(Path::new(name)).is_some_and(|it| it.changed.is_some()))
