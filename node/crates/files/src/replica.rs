@@ -84,8 +84,22 @@ fn find_strays(
     Ok(strays)
 }
 
+/// The database's files that the index has with the same content, and their fingerprints. They needn't be read after a revert.
+fn unchanged_files(root: &Root, table: &FileTable) -> anyhow::Result<Vec<(PathBuf, Indexed)>> {
+    if root.index.get(Path::new("")).is_none() {
+        return Ok(Vec::new());
+    }
+    let unchanged = table.files(&root.label)?.into_iter().filter_map(|(name, file)| {
+        let old = root.index.get(&name)?;
+        let is_same =
+            old.file.attributes.kind() == file.attributes.kind() && old.file.content == file.content;
+        is_same.then_some((name, Indexed { fingerprint: old.fingerprint, file }))
+    });
+    Ok(unchanged.collect())
+}
+
 /// Makes a directory's index refer to the database's present state. Returns whether its files are still known.
-fn advance_index(
+pub(super) fn advance_index(
     root: &Root,
     baseline: &mut Option<Baseline>,
     table: &FileTable,
@@ -94,8 +108,13 @@ fn advance_index(
     let (token, seq) = root.index.position();
     root.first_sync.begin(token != 0);
     let continues = !is_new && table.descends_from(token, seq)?;
-    baseline.take_if(|_| !continues);
+    let mut kept = Vec::new();
+    if !continues {
+        *baseline = None;
+        kept = unchanged_files(root, table)?;
+    }
     root.index.advance((table.token()?, table.last_change()?), continues);
+    kept.into_iter().for_each(|(name, indexed)| root.index.set(&name, Some(indexed)));
     Ok(continues)
 }
 

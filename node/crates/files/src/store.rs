@@ -230,6 +230,7 @@ impl ActiveStore {
         let mut cuts: Vec<_> =
             roots.iter().zip(&mut self.watchers).map(|(root, it)| Cut::new(root, it)).collect();
         cut::take(&mut cuts, &mut transaction)?;
+        transaction.write_buffered()?;
         // Files that have gone with their directory weren't deleted.
         if let Some(root) = roots.iter().find(|root| !root.is_present()) {
             bail!("{} was replaced", root.path.display());

@@ -366,6 +366,18 @@ fn a_change_costs_what_has_changed() {
     );
 }
 
+/// Regression: each transaction of an import changed pages all over the indexes of hashes.
+#[test]
+fn small_chunks_are_written_in_the_order_of_their_hashes() {
+    let mut pair = Pair::new();
+    (0..500).for_each(|n| fs::write(pair.path(&n.to_string()), n.to_string()).unwrap());
+    pair.check(&"the files");
+    assert_eq!(
+        pair.number("SELECT count(*) FROM chunks a JOIN chunks b ON b.id = a.id + 1 AND b.hash > a.hash"),
+        499
+    );
+}
+
 /// A descriptor that a child process shares, as if it were the app's.
 struct HeldFile(File, Child);
 

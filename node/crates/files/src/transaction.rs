@@ -6,11 +6,18 @@ use super::root::Root;
 use super::table::FileTable;
 use super::version::Sha256;
 use anyhow::ensure;
+use std::collections::HashSet;
 
 /// A transaction of chunks stays below this size, so that the node needn't send it in parts.
 const MAX_BATCH_BYTES: u64 = 832 << 10;
 /// What a row adds to a transaction besides its data: it may change a page of an index.
 const ROW_BYTES: u64 = 4096;
+/// Chunks of up to this size wait in memory, up to a total. They are then written in the order of their hashes, so that they
+/// share those pages.
+const MAX_BUFFERED_CHUNK_BYTES: usize = 32 << 10;
+const MAX_BUFFERED_BYTES: usize = 16 << 20;
+/// What such a chunk takes in memory besides its data.
+const ENTRY_BYTES: usize = 100;
 
 /// The directory and the database no longer belong together, so the app has to stop.
 #[derive(Debug, thiserror::Error)]
@@ -50,6 +57,10 @@ pub(super) struct FileTransaction<'a> {
     /// The chunks of the open transaction, and their size.
     staged: Vec<Sha256>,
     bytes: u64,
+    /// The chunks that wait in memory, and their size.
+    buffered: Vec<(Sha256, Vec<u8>)>,
+    buffered_hashes: HashSet<Sha256>,
+    buffered_bytes: usize,
 }
 
 impl<'a> FileTransaction<'a> {
@@ -59,7 +70,17 @@ impl<'a> FileTransaction<'a> {
         position: &'a mut OwnerState,
         progress: &'a WorkProgress,
     ) -> Self {
-        FileTransaction { roots, table, position, progress, staged: Vec::new(), bytes: 0 }
+        FileTransaction {
+            roots,
+            table,
+            position,
+            progress,
+            staged: Vec::new(),
+            bytes: 0,
+            buffered: Vec::new(),
+            buffered_hashes: HashSet::new(),
+            buffered_bytes: 0,
+        }
     }
 
     /// Makes sure that a transaction is open, and returns the number of its change.
@@ -72,14 +93,40 @@ impl<'a> FileTransaction<'a> {
         Ok(self.position.seq + 1)
     }
 
-    /// Stores a chunk, unless the database has it. It is unused until an extent names it.
+    /// Stores a chunk, unless the database has it; at the latest in [`Self::write_buffered`]. It is unused until an extent
+    /// names it.
     pub(super) fn stage(&mut self, hash: Sha256, data: &[u8]) -> anyhow::Result<()> {
-        if self.table.has_chunk(&hash)? {
+        if self.buffered_hashes.contains(&hash) || self.table.has_chunk(&hash)? {
             return Ok(());
         }
+        if data.len() > MAX_BUFFERED_CHUNK_BYTES {
+            return self.write_chunk(hash, data);
+        }
+        self.buffered.push((hash, data.to_vec()));
+        self.buffered_hashes.insert(hash);
+        self.buffered_bytes += data.len() + ENTRY_BYTES;
+        if self.buffered_bytes >= MAX_BUFFERED_BYTES { self.write_buffered() } else { Ok(()) }
+    }
+
+    /// Writes the chunks that wait in memory.
+    pub(super) fn write_buffered(&mut self) -> anyhow::Result<()> {
+        // Within one transaction, the order changes nothing.
+        if self.buffered_bytes as u64 + self.buffered.len() as u64 * ROW_BYTES > MAX_BATCH_BYTES {
+            self.buffered.sort_unstable_by_key(|(hash, _)| *hash);
+        }
+        self.buffered_hashes.clear();
+        self.buffered_bytes = 0;
+        for (hash, data) in std::mem::take(&mut self.buffered) {
+            self.progress.advance()?;
+            self.write_chunk(hash, &data)?;
+        }
+        Ok(())
+    }
+
+    fn write_chunk(&mut self, hash: Sha256, data: &[u8]) -> anyhow::Result<()> {
         let bytes = data.len() as u64 + ROW_BYTES;
         if self.bytes + bytes > MAX_BATCH_BYTES {
-            self.list_staged()?;
+            self.list_written()?;
             self.commit()?;
         }
         self.begin()?;
@@ -90,7 +137,12 @@ impl<'a> FileTransaction<'a> {
     }
 
     /// Has the staged chunks deleted later, unless they are used by then.
-    pub(super) fn list_staged(&mut self) -> rusqlite::Result<()> {
+    pub(super) fn list_staged(&mut self) -> anyhow::Result<()> {
+        self.write_buffered()?;
+        Ok(self.list_written()?)
+    }
+
+    fn list_written(&mut self) -> rusqlite::Result<()> {
         self.staged.drain(..).try_for_each(|hash| self.table.add_candidate(&hash))
     }
 

@@ -287,6 +287,32 @@ fn a_standby_that_lags_too_far_compares_all_files() {
     assert_equal(&pair.path(""), &pair.standby.path, &"the lag");
 }
 
+/// Regression: each machine read all files again.
+#[test]
+fn a_revert_reads_only_the_files_that_it_changes() {
+    let steps = [1, 40].map(|blocks| {
+        let mut pair = with_directories(2);
+        fs::write(pair.path("large"), vec![1; blocks * BLOCK]).unwrap();
+        pair.check(&"the large file");
+        let copy = pair.dir.path().join("copy.db");
+        fs::copy(pair.dir.path().join("files.db"), &copy).unwrap();
+        fs::write(pair.path("0/f"), "reverted").unwrap();
+        pair.check(&"the change");
+        pair.standby.index.advance((pair.table.token().unwrap(), pair.table.last_change().unwrap()), true);
+        pair.table = FileTable::new(Connection::open(copy).unwrap(), true).unwrap().unwrap();
+        let before = pair.progress.steps();
+        assert!(
+            !crate::replica::advance_index(&pair.standby, &mut pair.baseline, &pair.table, false).unwrap()
+        );
+        pair.restore_standby();
+        assert_eq!(fs::read(pair.standby.path.join("0/f")).unwrap(), b"0/f");
+        // The database no longer has that content.
+        assert_eq!(pair.set_aside(), [b"reverted".into()].into());
+        pair.progress.steps() - before
+    });
+    assert!(steps[1] < steps[0] + 10, "{steps:?}");
+}
+
 /// One listing can miss a file that moves to a directory that it has passed.
 #[test]
 fn a_file_that_moves_between_unwatched_directories_is_in_each_cut() {
