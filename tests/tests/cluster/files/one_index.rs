@@ -9,6 +9,7 @@ use quire_tests::http::get;
 use quire_tests::programs;
 use quire_tests::standby::Standby;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
@@ -206,6 +207,32 @@ fn a_revert_returns_rows_files_and_the_catalog_and_can_be_undone() {
     site.wait("a healthy status", || {
         quire(&["status", "--http-addr", &site.test.node(1).http]).status.success()
     });
+}
+
+/// Regression: the node wrote all files to its WAL, while the app was down.
+#[test]
+fn a_revert_writes_only_the_files_that_have_changed() {
+    const KEPT_BYTES: u64 = 12 << 20;
+    let (archive, mut site) = Site::archived(1);
+    site.start_active(1);
+    site.run(1, &format!("put('kept', os.urandom({KEPT_BYTES} // 2).hex()); put('a', '1'); commit()"));
+    let at = site.index().to_string();
+    site.run(1, "os.remove('a'); put('b', '2'); commit()");
+    site.wait_recorded(&archive);
+    let wal = site.test.node(1).dir.join("db/counter.files.db-wal");
+    // The header of each frame has a checksum.
+    let frames = || {
+        let bytes = fs::read(&wal).unwrap_or_default();
+        BTreeSet::from_iter(
+            bytes.get(32..).unwrap_or_default().chunks_exact(24 + 4096).map(|frame| frame[..24].to_vec()),
+        )
+    };
+    let before = frames();
+    site.quire(&["app", "revert", "counter", "--at", &at]);
+    site.wait("the files", || site.data(1).join("a").exists() && !site.data(1).join("b").exists());
+    let written = frames().difference(&before).count() as u64 * 4096;
+    assert!(written < KEPT_BYTES / 10, "{written}");
+    assert_eq!(site.stored("a"), "1");
 }
 
 /// Regression: the history lists a revert's commit to the database, at which the files aren't reverted yet.

@@ -11,6 +11,7 @@ use super::refused::{HttpResult, Refused};
 use super::upload::LoadPermit;
 use super::{Params, apps, body};
 use crate::backup::app::{catalog_names, catalog_without, disown_files, has_all_files};
+use crate::backup::file_rows::revert_rows;
 use crate::events::restore_event;
 use axum::extract::State;
 use quire_node_apps::record::AppRecord;
@@ -205,7 +206,9 @@ async fn write(
             false => catalog_without(&source, &deleted, &scratch.path().join("catalog")),
         });
         let source = source.map_err(quire_node_load::sqlite("opening the historical state"))?;
-        quire_node_load::copy(&source, target.connect()?, Overwrite::Anything, stop)?;
+        if !is_files || !revert_rows(&source, target, stop)? {
+            quire_node_load::copy(&source, target.connect()?, Overwrite::Anything, stop)?;
+        }
         if is_files { disown_files(target) } else { Ok(()) }
     };
     permit.write(&database, timeout, revert).await.map(drop)

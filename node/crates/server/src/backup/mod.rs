@@ -2,6 +2,7 @@
 
 pub(crate) mod app;
 pub mod dump;
+pub(crate) mod file_rows;
 pub mod import;
 pub mod input;
 pub mod load;
