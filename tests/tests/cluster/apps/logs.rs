@@ -1,6 +1,7 @@
 //! `quire app logs`: the output of apps, workers and jobs can be read on any node, and still reaches its destination.
 
 use super::*;
+use quire_tests::cluster::NodeState as _;
 use quire_tests::terminal::Terminal;
 use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
@@ -79,6 +80,24 @@ fn a_failed_move_shows_its_last_lines_which_stay_readable_on_any_node() {
     let mut search = Command::new("grep");
     search.args(["-r", "--devices=skip", "s3cret"]).args([1, 2, 3].map(|id| &site.test.node(id).dir));
     assert_eq!(search.output().unwrap().stdout, b"");
+}
+
+#[test]
+fn output_needs_the_permission_backup() {
+    let mut test = TestCluster::prepare(2, &[]);
+    let users = test.dir.path().join("users.json");
+    let everyone = json!({ "username": "*", "perms": ["status", "ready", "leader-ops"] });
+    let reader = json!({ "username": "bob", "password": "pw", "perms": ["backup"] });
+    fs::write(&users, json!([everyone, reader]).to_string()).unwrap();
+    test.cluster.nodes.iter_mut().for_each(|node| node.set_flags(&["--auth", users.to_str().unwrap()]));
+    test.cluster.start().unwrap();
+    let site = Site::with_script(test, TALKER);
+    fs::write(site.file(2, "broken"), "").unwrap();
+    let error = quire_fails(&site.app_command(&["move", "shop"]));
+    assert!(error.contains("needs the permission `backup`") && !error.contains("s3cret"), "{error}");
+    let error = quire_fails(&site.app_command(&["logs", "shop"]));
+    assert!(error.contains("requires a user with that permission"), "{error}");
+    site.wait_logs(1, &["shop", "--user", "bob:pw"], "s3cret");
 }
 
 #[test]
