@@ -1,19 +1,25 @@
-// The apps that `quire run` runs on the cluster: where each runs, since when, why it fails, and what it changes on one
-// machine only. A `--single` app can be moved from here.
+// Describes the apps that `quire run` runs on the cluster, from `/nodes`: what each machine does for an app, why it isn't
+// ready, and what the app changes on that machine only. card.js draws that.
 
-import { openDialog } from './dialog.js';
-import { button, dot, h } from './dom.js';
-import { filesHash } from './files.js';
-import { nodeName } from './members.js';
+import { namesOf, nodeName } from './members.js';
+
+/** @typedef {import('./members.js').Member} Member */
+/** @typedef {import('./members.js').Names} Names */
+/** @typedef {import('./members.js').Severity} Severity */
 
 /**
- * @typedef {object} AppStatus as `/nodes` has it; times are in milliseconds since 1970
+ * @typedef {object} AppStatus as `/nodes` has it, once for each instance of an app without `--single`; times are in milliseconds since 1970
  * @property {string} name
+ * @property {boolean} single
+ * @property {boolean} service false for a one-off command
+ * @property {string} [with] the app that it is a worker or a job of
  * @property {'running' | 'starting' | 'moving' | 'unhealthy' | 'failing' | 'crash-looping' | 'down'} state
  * @property {string | null} node
  * @property {number | null} since
  * @property {string[]} standby
  * @property {string[]} [ready] the standbys that could take over now
+ * @property {Record<string, string>} [obstacles] why the others couldn't, by the node's id
+ * @property {string[]} [untried] the ready standbys on which no start has passed
  * @property {string[]} [failed_starts] the standbys on which its last start has failed
  * @property {string[]} [stopped]
  * @property {Record<string, string>} [releases] by the node's id
@@ -37,54 +43,134 @@ import { nodeName } from './members.js';
  * @property {{ path: string, reason: string }[]} [unverified]
  */
 
-/** @param {number} time */
-const when = (time) => new Date(time).toLocaleString();
+/**
+ * @typedef {object} JobStatus as `/nodes` has it
+ * @property {string} name
+ * @property {string} app
+ * @property {{ node: string, started: number } | null} running
+ * @property {{ node: string, started: number, ended: number | null, failed: boolean, result: string } | null} last
+ * @property {number | null} last_success
+ * @property {number} failures since then
+ */
 
 /**
- * The state of an app in a sentence, and the lines below it.
- * @param {AppStatus} app
- * @param {import('./members.js').Names} names
+ * An app with all that belongs to it.
+ * @typedef {object} AppGroup
+ * @property {string} key tells it from other apps of the same name
+ * @property {[AppStatus, ...AppStatus[]]} instances
+ * @property {AppStatus[]} workers
+ * @property {JobStatus[]} jobs
  */
-export function describeApp(app, names) {
-  const { name, state, node, since, standby, exits, unreplicated, files: replicated = [], faults = [], stopped = [] } = app;
-  const on = (/** @type {string} */ id) => nodeName(names, id);
-  const where = node === null ? '' : ` on ${on(node)}${since === null ? '' : ` since ${when(since)}`}`;
-  const others = standby.length > 0 ? ` Standby: ${standby.map(on).join(', ')}.` : '';
-  const missing = stopped.length > 0 ? ` Stopped: ${stopped.map(on).join(', ')}.` : '';
-  const target = app.moving_to ? ` Destination: ${on(app.moving_to)}.` : '';
-  const releases = Object.entries(app.releases ?? {}).map(([id, one]) => `${one} on ${on(id)}`);
-  const release = releases.length > 0 ? ` Release: ${releases.join(', ')}.` : '';
-  const problems = faults.map(({ node: id, problem, remedy }) => `On ${on(id)}, ${problem}${remedy ? `. ${remedy}` : ''}`);
-  problems.push(...(app.failed_starts ?? []).map((id) => `On ${on(id)}, its last start has failed`));
-  const exited = (appSeverity(app) === 'good' ? [] : exits).map(
-    (exit) =>
-      `Exited on ${on(exit.node)} at ${when(exit.time)}, after ${(exit.uptime_ms / 1000).toFixed(1)} s: ${exit.reason}`,
-  );
-  const paths = unreplicated.flatMap(({ node: id, databases, files, truncated }) => [
-    ...(databases.length > 0 ? [`Unreplicated databases on ${on(id)}: ${databases.join(', ')}`] : []),
-    ...(files.length > 0 ? [`Unreplicated files on ${on(id)}: ${files.join(', ')}`] : []),
-    ...(truncated ? [`More unreplicated paths on ${on(id)} are not listed`] : []),
-  ]);
-  const copies = replicated.flatMap((report) => {
-    const { node: id, problem, skipped, more_skipped: more, set_aside: aside } = report;
-    const { costly = [], excluded = [], unverified = [] } = report;
-    const [good, bad] = id === node ? ['replicated', 'not replicated'] : ['ready to take over', "can't take over"];
-    return [
-      `Files on ${on(id)}: ${problem === null ? good : `${bad}: ${problem}`}`,
-      ...skipped.map(({ path, reason, is_stored: isStored }) => `${isStored ? 'At risk:' : 'Skipped'} ${path}: ${reason}`),
-      ...(more > 0 ? [`At least ${more} more files are skipped`] : []),
-      ...excluded.map((path) => `Skipped ${path}: excluded by its name`),
-      ...unverified.map(({ path, reason }) => `Unverified ${path}: ${reason}`),
-      ...costly.map(({ pattern, percent }) => `Storing ${pattern} takes ${percent} % of the time; --ignore skips it`),
-      ...aside.map((path) => `Local differences on ${on(id)} were set aside in ${path}`),
-    ];
+
+/** The last cell of a row. @typedef {{ severity: Severity, state: string, reasons: string[] }} Condition */
+
+/** @param {number} time */
+export const when = (time) => new Date(time).toLocaleString();
+
+/** @param {number} ms */
+const seconds = (ms) => `${(ms / 1000).toFixed(1)} s`;
+
+/**
+ * Puts the instances of each app together, with its workers and jobs. A worker whose app isn't listed stands alone,
+ * and so does a command without a name.
+ * @param {AppStatus[]} apps
+ * @param {JobStatus[]} allJobs
+ * @returns {AppGroup[]}
+ */
+export function groupApps(apps, allJobs) {
+  const singles = new Set(apps.filter(({ single }) => single).map(({ name }) => name));
+  /** @type {Map<string, AppGroup>} */
+  const groups = new Map();
+  for (const app of apps) {
+    const isWorkerOrJob = app.service || allJobs.some(({ name }) => name === app.name);
+    if (app.with !== undefined && singles.has(app.with) && isWorkerOrJob) continue;
+    const key = JSON.stringify([app.name, app.single, app.service]);
+    const workers = apps.filter((other) => app.single && other.service && other.with === app.name);
+    const jobs = allJobs.filter((job) => app.single && job.app === app.name);
+    const known = groups.get(key);
+    if (known) known.instances.push(app);
+    else groups.set(key, { key, instances: [app], workers, jobs });
+  }
+  return [...groups.values()];
+}
+
+/**
+ * The state of an app in a sentence.
+ * @param {AppGroup} group
+ * @param {Names} names
+ * @returns {{ severity: Severity, text: string }}
+ */
+export function describeApp({ instances, workers, jobs }, names) {
+  const [{ name, state, node, since, moving_to: target }] = instances;
+  const hasFailedJob = jobs.some(({ last }) => last?.failed);
+  const severity = worst([...[...instances, ...workers].map(appSeverity), hasFailedJob ? 'busy' : 'good']);
+  if (instances.length > 1) {
+    const running = instances.filter((one) => one.state === 'running').length;
+    return { severity, text: `${name} has ${instances.length} instances, ${running} running.` };
+  }
+  const where = node === null ? '' : ` on ${nodeName(names, node)}${since === null ? '' : ` since ${when(since)}`}`;
+  return { severity, text: `${name} is ${state}${where}.${target ? ` Destination: ${nodeName(names, target)}.` : ''}` };
+}
+
+/**
+ * A row for each machine of an app. A member that doesn't respond may be one of them, so it has a row too.
+ * @param {AppGroup} group
+ * @param {Member[]} members
+ * @returns {({ id: string, name: string, role: string, release: string } & Condition)[]}
+ */
+export function describeMachines({ instances }, members) {
+  const names = namesOf(members);
+  const silent = instances[0].service ? members.filter(({ reachable }) => !reachable).map(({ id }) => id) : [];
+  const running = instances.flatMap((app) => (app.node === null ? [] : [{ app, id: app.node }]));
+  // The first instance has the machines that run none.
+  const [first] = instances;
+  const others = new Set([...machinesOf(first), ...silent].filter((id) => running.every((one) => one.id !== id)));
+  const rows = [...running, ...[...others].map((id) => ({ app: first, id }))].map(({ app, id }) => {
+    /** @type {Condition} */
+    const unknown = { severity: 'bad', state: 'unknown', reasons: ["Its node doesn't respond"] };
+    const condition = silent.includes(id) ? unknown : conditionOn(app, id);
+    return { id, name: nodeName(names, id), role: roleOn(app, id), release: app.releases?.[id] ?? '', ...condition };
   });
-  return { text: `${name} is ${state}${where}.${target}${others}${missing}${release}`, details: [...problems, ...exited, ...copies, ...paths] };
+  return rows.sort((one, other) => one.name.localeCompare(other.name, 'en', { numeric: true }));
+}
+
+/**
+ * A worker's row. Its reasons are those of all machines.
+ * @param {AppStatus} worker
+ * @param {Names} names
+ * @returns {Condition}
+ */
+export function describeWorker(worker, names) {
+  const reasons = [...new Set(machinesOf(worker))].flatMap((id) => {
+    const stopped = worker.stopped?.includes(id) ? ['its `quire run` is stopped'] : [];
+    return [...stopped, ...notesOn(worker, id)].map((note) => `On ${nodeName(names, id)}, ${note}`);
+  });
+  // A worker has that state while its app starts or moves.
+  const state = worker.state === 'moving' ? 'waiting for the app' : worker.state;
+  return { severity: appSeverity(worker), state: worker.since === null ? state : `${state} since ${when(worker.since)}`, reasons };
+}
+
+/**
+ * A job's row: its last run that has ended, or else its first.
+ * @param {JobStatus} job
+ * @param {Names} names
+ * @returns {{ machine: string } & Condition}
+ */
+export function describeJob({ running, last, last_success: success, failures }, names) {
+  const reasons = running ? [`Running on ${nodeName(names, running.node)} since ${when(running.started)}`] : [];
+  if (!last) return { machine: '', severity: 'busy', state: 'none has ended yet', reasons };
+  const took = last.ended === null ? '' : `, after ${seconds(last.ended - last.started)}`;
+  const machine = nodeName(names, last.node);
+  const time = when(last.ended ?? last.started);
+  if (!last.failed) return { machine, severity: 'good', state: `succeeded at ${time}${took}`, reasons };
+  const streak = failures > 1 ? `${failures} runs in a row have failed. ` : '';
+  reasons.unshift(`${streak}${success === null ? 'None is known to have succeeded' : `The last success was at ${when(success)}`}`);
+  return { machine, severity: 'bad', state: `failed at ${time}${took}: ${last.result}`, reasons };
 }
 
 /**
  * @param {AppStatus} app
- * @returns {import('./members.js').Severity}
+ * @returns {Severity}
  */
 export function appSeverity({ state, unreplicated, faults = [], files = [], stopped = [], failed_starts: failed = [] }) {
   const problems = faults.filter(({ level }) => level !== 'ok');
@@ -96,48 +182,94 @@ export function appSeverity({ state, unreplicated, faults = [], files = [], stop
 }
 
 /**
- * @param {AppStatus} app
- * @param {import('./members.js').Names} names
- * @param {import('./api.js').Api} api
+ * @param {Severity[]} severities
+ * @returns {Severity}
  */
-function askToMove({ name, ready = [], failed_starts: failed = [] }, names, api) {
-  const to = h('select', {}, ...[...ready, ...failed].map((id) => h('option', { value: id }, nodeName(names, id))));
-  openDialog(
-    `Move ${name}`,
-    [
-      h('p', {}, 'The app finishes its requests and restarts on a standby. If it isn’t healthy there, it moves back.'),
-      h('label', { class: 'field' }, h('span', {}, 'New node'), to),
-    ],
-    {
-      text: 'Move',
-      run: (report, signal) => {
-        report('Moving… The move continues if you close this dialog.');
-        return api.request(`/apps/move?${new URLSearchParams({ app: name, to: to.value })}`, { method: 'POST', signal });
-      },
-    },
-  );
+function worst(severities) {
+  return severities.includes('bad') ? 'bad' : severities.includes('busy') ? 'busy' : 'good';
+}
+
+/**
+ * The ids of the nodes that a status mentions, with repetitions.
+ * @param {AppStatus} app
+ */
+function machinesOf({ node, standby, stopped = [], faults = [], exits }) {
+  return [...(node === null ? [] : [node]), ...standby, ...stopped, ...[...faults, ...exits].map((one) => one.node)];
 }
 
 /**
  * @param {AppStatus} app
- * @param {import('./members.js').Names} names
- * @param {import('./api.js').Api} api
+ * @param {string} id
  */
-export function appElement(app, names, api) {
-  const { text, details } = describeApp(app, names);
-  const hasTarget = (app.ready ?? []).length + (app.failed_starts ?? []).length > 0;
-  const hasFiles = api.may('backup') && (app.files ?? []).length > 0;
-  const canMove = api.may('leader-ops') && app.node !== null && !app.moving_to && hasTarget;
-  return h(
-    'div',
-    { class: 'app' },
-    h(
-      'div',
-      { class: 'bar' },
-      h('p', {}, dot(appSeverity(app)), text),
-      hasFiles && h('a', { href: filesHash({ app: app.name }), 'aria-label': `Files of ${app.name}` }, 'Files'),
-      canMove && button(null, 'Move', () => askToMove(app, names, api)),
-    ),
-    details.length > 0 && h('ul', { class: 'faint details' }, ...details.map((line) => h('li', {}, line))),
+function roleOn({ single, node, standby, moving_to: target }, id) {
+  if (id === node) return single ? 'active' : 'instance';
+  if (id === target) return 'destination';
+  return standby.includes(id) ? 'standby' : '';
+}
+
+/**
+ * Whether a machine runs the app, or could, and why not.
+ * @param {AppStatus} app
+ * @param {string} id
+ * @returns {Condition}
+ */
+function conditionOn(app, id) {
+  const own = (/** @type {{ node: string }} */ { node }) => node === id;
+  // The state and the other machines' problems don't count here.
+  const local = { faults: app.faults?.filter(own), files: app.files?.filter(own), unreplicated: app.unreplicated.filter(own) };
+  const severity = appSeverity({ ...app, ...local, state: id === app.node ? app.state : 'running', stopped: [], failed_starts: [] });
+  const notes = notesOn(app, id);
+  const condition = (/** @type {Severity} */ atLeast, /** @type {string} */ state, /** @type {string[]} */ reasons) => ({
+    severity: worst([atLeast, severity]),
+    state,
+    reasons: reasons.map((reason) => reason.charAt(0).toUpperCase() + reason.slice(1)),
+  });
+  if (id === app.node) return condition('good', app.state, notes);
+  if (app.ready?.includes(id)) {
+    return condition('good', 'ready', app.untried?.includes(id) ? ['the app has never started here', ...notes] : notes);
+  }
+  if (app.standby.includes(id)) {
+    const obstacle = app.obstacles?.[id];
+    // A fault may say the same, with its remedy.
+    const isNew = obstacle !== undefined && !notes.some((note) => note.startsWith(obstacle));
+    return condition('busy', 'not ready', isNew ? [obstacle, ...notes] : notes);
+  }
+  return condition('busy', app.stopped?.includes(id) ? 'stopped' : 'not running', notes);
+}
+
+/**
+ * What is wrong with an app on one machine, or worth knowing.
+ * @param {AppStatus} app
+ * @param {string} id
+ */
+function notesOn(app, id) {
+  const own = (/** @type {{ node: string }} */ { node }) => node === id;
+  const faults = (app.faults ?? []).filter(own).map(({ problem, remedy }) => (remedy ? `${problem}. ${remedy}` : problem));
+  const exits = (appSeverity(app) === 'good' ? [] : app.exits.filter(own)).map(
+    ({ time, uptime_ms: uptime, reason }) => `it exited at ${when(time)}, after ${seconds(uptime)}: ${reason}`,
   );
+  const files = (app.files ?? []).filter(own).flatMap((report) => filesNotes(report, id === app.node));
+  const paths = app.unreplicated.filter(own).flatMap(({ databases, files: changed, truncated }) => [
+    ...(databases.length > 0 ? [`unreplicated databases: ${databases.join(', ')}`] : []),
+    ...(changed.length > 0 ? [`unreplicated files: ${changed.join(', ')}`] : []),
+    ...(truncated ? ['more unreplicated paths are not listed'] : []),
+  ]);
+  return [...faults, ...exits, ...files, ...paths];
+}
+
+/**
+ * @param {FilesReport} report
+ * @param {boolean} isActive
+ */
+function filesNotes(report, isActive) {
+  const { problem, skipped, more_skipped: more, set_aside: aside, costly = [], excluded = [], unverified = [] } = report;
+  return [
+    ...(problem === null ? [] : [`its files aren't ${isActive ? 'replicated' : 'ready'}: ${problem}`]),
+    ...skipped.map(({ path, reason, is_stored: isStored }) => `${isStored ? 'at risk:' : 'skipped'} ${path}: ${reason}`),
+    ...(more > 0 ? [`at least ${more} more files are skipped`] : []),
+    ...excluded.map((path) => `skipped ${path}: excluded by its name`),
+    ...unverified.map(({ path, reason }) => `unverified ${path}: ${reason}`),
+    ...costly.map(({ pattern, percent }) => `storing ${pattern} takes ${percent} % of the time; --ignore skips it`),
+    ...aside.map((path) => `local differences were set aside in ${path}`),
+  ];
 }

@@ -2,7 +2,8 @@
 // administrative actions.
 
 import { yieldToBrowser, reason } from './api.js';
-import { appElement } from './apps.js';
+import { groupApps } from './apps.js';
+import { AppCard } from './card.js';
 import { button, dot, fill, h, icon, prose } from './dom.js';
 import { notify, openDialog } from './dialog.js';
 import { Timeline } from './events.js';
@@ -38,6 +39,8 @@ export class ClusterView {
     this.app = app;
     this.summary = h('div', { class: 'summary', role: 'status' });
     this.nodes = h('div', { class: 'cards' });
+    /** By the app's key. @type {Map<string, AppCard>} */
+    this.appCards = new Map();
     this.apps = h('section', { hidden: true });
     this.work = h('section', { hidden: true });
     this.archive = h('section', { hidden: true });
@@ -93,6 +96,7 @@ export class ClusterView {
     if (watch.isResponding) {
       this.plots.update();
       this.timeline.update();
+      for (const card of this.appCards.values()) card.output?.update();
     }
     // What is left on the page is the last known state.
     this.element.classList.toggle('stale', !clusterStatus);
@@ -104,15 +108,12 @@ export class ClusterView {
       this.verifiedOn = '';
       this.verified.hidden = true;
     }
-    const { nodes, apps } = clusterStatus;
+    const { nodes, apps, jobs = [] } = clusterStatus;
     const names = namesOf(nodes);
     const members = [...nodes].sort((one, other) => one.label.localeCompare(other.label, 'en', { numeric: true }));
     const cards = members.map((member) => this.card(member, clusterStatus));
     if (this.isNew('nodes', cards.map(({ outerHTML }) => outerHTML))) fill(this.nodes, ...cards);
-    this.apps.hidden = apps.length === 0;
-    // The nodes need a heading only below the apps.
-    if (this.isNew('apps', [apps, names]))
-      fill(this.apps, h('h2', {}, 'Apps'), ...apps.map((one) => appElement(one, names, api)), h('h2', {}, 'Nodes'));
+    this.showApps(groupApps(apps, jobs), members);
     // These come and go, so they are below the plots, which they would move.
     const hints = clusterStatus.verdict.findings.filter(isHint);
     const lines = [...work(members), ...hints.map(({ message, advice }) => (advice ? `${message}. ${advice}` : message))];
@@ -135,6 +136,26 @@ export class ClusterView {
     if (drawn === this.drawn.get(part)) return false;
     this.drawn.set(part, drawn);
     return true;
+  }
+
+  /**
+   * An app keeps its card, in which the user may be reading its output.
+   * @param {import('./apps.js').AppGroup[]} groups
+   * @param {Member[]} members
+   */
+  showApps(groups, members) {
+    this.apps.hidden = groups.length === 0;
+    if (!this.isNew('apps', [groups, members.map(({ id, name, reachable }) => [id, name, reachable])])) return;
+    const known = this.appCards;
+    this.appCards = new Map();
+    for (const group of groups) {
+      const card = known.get(group.key) ?? new AppCard(this.app.api);
+      card.draw(group, members);
+      this.appCards.set(group.key, card);
+    }
+    if (!this.isNew('cards', [...this.appCards.keys()])) return;
+    // The nodes need a heading only below the apps.
+    fill(this.apps, h('h2', {}, 'Apps'), ...[...this.appCards.values()].map(({ element }) => element), h('h2', {}, 'Nodes'));
   }
 
   /**

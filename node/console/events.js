@@ -10,7 +10,7 @@ const REFRESH_INTERVAL = 3000;
 /** How many events are shown at first. */
 const FIRST_PAGE = 10;
 /** The kinds of events that say that something has failed. */
-const FAILURES = ['fault', 'app-failure', 'app-failover'];
+const FAILURES = ['fault', 'app-failure', 'app-failover', 'job-failure'];
 
 export class Timeline {
   /** @param {import('./api.js').Api} api */

@@ -5,7 +5,8 @@
 // | requests | api.js, response.js (streamed results), watch.js (polling), failover.js (another node) |
 // | SQL | split.js (statements), sql.js (tokens, names), complete.js, browse.js (statements about rows), schema.js |
 // | values | value.js, save.js (export), spreadsheet.js (text that stays text) |
-// | views | query.js with editor.js and result.js, table.js, files.js, databases.js, cluster.js with members.js, plots.js and apps.js; tree.js at the side |
+// | views | query.js with editor.js and result.js, table.js, files.js, databases.js, cluster.js; tree.js at the side |
+// | the cluster | members.js and apps.js (descriptions), card.js (an app) with output.js, plots.js, events.js |
 // | editing a table | typing.js (cells), edits.js (unsaved), delete.js, references.js (foreign keys), definition.js, csv.js, filters.js |
 // | history | history.js (commits) with search.js and feed.js, snapshot.js (a historical view), undo.js, restore.js |
 // | parts of views | grid.js, cell.js, differences.js, plan.js, chart.js, dialog.js, dom.js |

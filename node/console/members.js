@@ -75,7 +75,14 @@ import { count, size } from './value.js';
  * @property {{ level: Level, kind: string, node: string | null, message: string, advice: string | null }[]} findings worst first
  */
 
-/** @typedef {{ verdict: Verdict, nodes: Member[], apps: import('./apps.js').AppStatus[] }} ClusterStatus as `/nodes` has it */
+/**
+ * @typedef {object} ClusterStatus as `/nodes` has it
+ * @property {Verdict} verdict
+ * @property {Member[]} nodes
+ * @property {import('./apps.js').AppStatus[]} apps
+ * @property {import('./apps.js').JobStatus[]} [jobs]
+ */
+
 /** @typedef {Record<string, string | null | undefined>} Names by node id */
 
 /**

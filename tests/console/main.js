@@ -12,6 +12,7 @@ const { join } = require('node:path');
 const { promisify } = require('node:util');
 const { chromium } = require('playwright-core');
 const { HUMAN, cells, directory, download, exported, first, guarded, open, run, shows, sql, suits } = require('./browser.js');
+const apps = require('./apps.js');
 const editing = require('./editing.js');
 const files = require('./files.js');
 const recovery = require('./recovery.js');
@@ -717,6 +718,7 @@ async function main() {
       databases,
       ...editing,
       ...recovery,
+      ...apps,
       ...files,
       rights,
       link,

@@ -288,27 +288,56 @@ async function descriptions() {
   const encrypted = { ...archive, key_fingerprint: '0123456789abcdef'.repeat(4) };
   assert.match(describeArchive([member('1', {}, encrypted)]), /gaps\. Its key has the fingerprint 0123456789abcdef\.$/);
   assert.equal(describeArchive([member('1')]), '');
+}
 
-  const { appSeverity, describeApp } = await load('apps.js');
+/** What the cards of apps say. */
+async function appRows() {
+  const { appSeverity, describeApp, describeJob, describeMachines, groupApps } = await load('apps.js');
+  const names = { 1: 'a', 2: 'b' };
+  const members = Object.entries(names).map(([id, name]) => ({ id, name, reachable: true }));
+  const rows = (...apps) => describeMachines(groupApps(apps, [])[0], members);
+  const headline = (apps, jobs = []) => describeApp(groupApps(apps, jobs)[0], names);
   const exits = [{ node: '1', time: 0, uptime_ms: 1500, reason: 'exit status: 3' }];
   const unreplicated = [{ node: '1', databases: ['/a.db'], files: [], truncated: false }];
-  const app = { name: 'shop', state: 'running', node: '2', since: 0, standby: ['1'], exits, unreplicated };
-  const { text, details } = describeApp(app, { 1: 'a', 2: 'b' });
-  assert.match(text, /^shop is running on b since .*\. Standby: a\.$/);
-  assert.match(details[0], /^Exited on a at .*, after 1.5 s: exit status: 3$/);
-  assert.equal(details[1], 'Unreplicated databases on a: /a.db');
-  const files = [{ node: '1', problem: 'its disk is full', skipped: [], more_skipped: 0, set_aside: [] }];
-  assert.equal(describeApp({ ...app, files }, {}).details[1], "Files on node 1: can't take over: its disk is full");
-  assert.equal(describeApp({ ...app, state: 'down', node: null, standby: [] }, {}).text, 'shop is down.');
+  const app = { name: 'shop', single: true, service: true, state: 'running', node: '2', since: 0, standby: ['1'], ready: ['1'], exits, unreplicated };
+  assert.match(headline([app]).text, /^shop is running on b since [^.]*\.$/);
+  assert.equal(headline([{ ...app, state: 'down', node: null, standby: [] }]).text, 'shop is down.');
+  const [standby, active] = rows(app);
+  assert.match(standby.reasons[0], /^It exited at .*, after 1.5 s: exit status: 3$/);
+  assert.equal(standby.reasons[1], 'Unreplicated databases: /a.db');
+  assert.deepEqual([standby.role, standby.severity, active.role, active.severity, active.reasons], ['standby', 'busy', 'active', 'good', []]);
+
   const sound = { ...app, unreplicated: [] };
-  assert.deepEqual(describeApp(sound, {}).details, []);
-  assert.equal(appSeverity({ ...sound, faults: [{ node: '1', problem: 'a hint', level: 'ok' }] }), 'good');
-  assert.match(describeApp({ ...sound, releases: { 1: '42', 2: '41' } }, { 1: 'a', 2: 'b' }).text, /Release: 42 on a, 41 on b\.$/);
+  assert.deepEqual(rows(sound)[0].reasons, []);
+  assert.deepEqual(rows({ ...sound, releases: { 1: '42', 2: '41' } }).map(({ release }) => release), ['42', '41']);
+  assert.equal(rows({ ...sound, moving_to: '1' })[0].role, 'destination');
+  // The obstacle isn't repeated.
+  const files = [{ node: '1', problem: 'its disk is full', skipped: [], more_skipped: 0, set_aside: [] }];
+  const [full] = rows({ ...sound, exits: [], ready: [], files, obstacles: { 1: "its files aren't ready: its disk is full" } });
+  assert.deepEqual([full.severity, full.state, full.reasons], ['bad', 'not ready', ["Its files aren't ready: its disk is full"]]);
   const faulty = { ...sound, faults: [{ node: '1', problem: 'it fails' }] };
-  assert.equal(describeApp(faulty, {}).details[0], 'On node 1, it fails');
+  assert.equal(rows(faulty)[0].reasons[0], 'It fails');
+  assert.equal(appSeverity({ ...sound, faults: [{ node: '1', problem: 'a hint', level: 'ok' }] }), 'good');
   const others = [{ ...sound, stopped: ['3'] }, { ...sound, files }, { ...sound, state: 'unknown' }];
   assert.equal(appSeverity({ ...sound, files: [{ ...files[0], problem: null, skipped: [{ path: '/a', reason: 'unreadable' }] }] }), 'bad');
   assert.deepEqual([sound, faulty, ...others].map(appSeverity), ['good', 'bad', 'busy', 'bad', 'bad']);
+
+  // An app without `--single` has one card.
+  const instance = { ...sound, single: false, standby: [], ready: [], exits: [] };
+  const instances = [instance, { ...instance, node: '1', state: 'unhealthy' }];
+  assert.deepEqual(headline(instances), { severity: 'bad', text: 'shop has 2 instances, 1 running.' });
+  assert.deepEqual(rows(...instances).map(({ name, role, state }) => `${name} ${role} ${state}`), ['a instance unhealthy', 'b instance running']);
+
+  // A job that runs is listed as an app too. A worker without its app, and a command without a name, aren't lost.
+  const last = { node: '1', started: 0, ended: 2000, failed: true, result: 'exit status: 1' };
+  const job = { name: 'shop.mail', app: 'shop', running: { node: '2', started: 0 }, last, last_success: 0, failures: 3 };
+  const sidecar = (name, service, of = 'shop') => ({ ...instance, name, service, with: of });
+  const groups = groupApps([sound, sidecar('shop.job', false), sidecar('shop.mail', false), sidecar('shop.queue', true), sidecar('x', true, 'blog')], [job]);
+  assert.deepEqual(groups.map((group) => [group.instances[0].name, group.workers.length, group.jobs.length]), [['shop', 1, 1], ['shop.job', 0, 0], ['x', 0, 0]]);
+  assert.deepEqual([headline([sound]).severity, headline([sound], [job]).severity], ['good', 'busy']);
+  assert.match(describeJob(job, names).reasons.join('|'), /^3 runs in a row have failed\. The last success was at .*\|Running on b since /);
+  assert.match(describeJob({ ...job, last: { ...last, failed: false } }, names).state, /^succeeded at .*, after 2.0 s$/);
+  assert.equal(describeJob({ ...job, last: null }, names).state, 'none has ended yet');
 }
 
 /** A line neither crosses a gap nor falls to zero in it. */
@@ -330,5 +359,6 @@ module.exports = {
   editing,
   indenting,
   descriptions,
+  appRows,
   gaps,
 };

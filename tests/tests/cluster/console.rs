@@ -76,9 +76,16 @@ fn the_console_works_in_a_browser() {
         &programs().quire,
         site.node(1),
         &flags,
-        &["sh", "-c", "touch up; exec sleep 9999"],
+        &["sh", "-c", "echo listening; touch up; exec sleep 9999"],
     );
     site.wait("the app", || app.dir.join("up").exists());
+    let beside = |flags: &[&str], script| {
+        Standby::with_flags(&programs().quire, site.node(1), flags, &["sh", "-c", script])
+    };
+    let _worker = beside(&["--with=shop", "--app=shop.mail", "--restart"], "exec sleep 9999");
+    let failing = r"printf '<img src=x onerror=alert(1)>\033[2J\n'; exit 7";
+    let mut job = beside(&["--with=shop", "--app=shop.invoices"], failing);
+    assert_eq!(job.child.wait().unwrap().code(), Some(7));
     command.env("APP_NODE", &site.node(1).http).env("APP_FILES", app.dir.join("uploads"));
     let (tx, lines) = channel();
     let errors = test.dir.path().join("console.errors");

@@ -52,7 +52,9 @@ pub struct AppStatus {
     pub standby: Vec<String>,
     /// Those of them that could take over now.
     pub ready: Vec<String>,
-    /// Those of them on which its last start has failed.
+    /// With `--single`: why each of the others couldn't, by the node's id. Nodes up to 0.6.0 don't say.
+    pub obstacles: BTreeMap<String, String>,
+    /// The standbys on which its last start has failed.
     pub failed_starts: Vec<String>,
     /// The ready ones on which no start is known to have passed.
     pub untried: Vec<String>,

@@ -3,7 +3,7 @@
 use super::runner::{ReportedRunner, connected};
 use super::summary::{Location, status};
 use super::{AppFault, AppState, AppStatus};
-use crate::{ClaimReport, NodeApps, RunReport, differences};
+use crate::{AppPhase, ClaimReport, NodeApps, RunReport, differences};
 use quire_node_core::faults::FaultCause;
 use quire_node_util::name::CATALOG_SUFFIX;
 use std::collections::{BTreeMap, BTreeSet};
@@ -118,15 +118,31 @@ fn add_standby(status: &mut AppStatus, id: u64, connected: &[ReportedRunner<'_>]
     let own = Vec::from_iter(connected.iter().filter(|runner| runner.id == id).map(|runner| runner.report));
     if own.first().is_some_and(|runner| runner.has_failed_to_start) {
         status.failed_starts.push(id.to_string());
+        status.obstacles.insert(id.to_string(), "its last start has failed".into());
         return;
     }
     // A runner that is too old to report is known only by its request for the claim.
     let is_ready = own.is_empty() || own.iter().any(|runner| runner.is_ready_standby(data));
     if !is_ready {
+        status.obstacles.extend(own.first().map(|runner| (id.to_string(), why_not_ready(runner, data))));
         return;
     }
     status.ready.push(id.to_string());
     if own.iter().any(|runner| runner.is_untried) {
         status.untried.push(id.to_string());
     }
+}
+
+/// Explains why a runner fails [`RunReport::is_ready_standby`].
+fn why_not_ready(runner: &RunReport, data: &BTreeSet<String>) -> String {
+    if runner.is_silent {
+        return "its `quire run` doesn't respond".into();
+    }
+    let activity = match runner.phase {
+        Some(AppPhase::Activating | AppPhase::Preparing | AppPhase::Restarting) => {
+            "it is about to start the app"
+        }
+        _ => "it is giving the app up",
+    };
+    runner.obstacle(data).unwrap_or_else(|| activity.into())
 }

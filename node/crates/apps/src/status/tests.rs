@@ -157,6 +157,34 @@ fn a_standby_must_be_the_same_app() {
     assert!(recorded([NodeApps { runs, ..active() }]).faults[0].item.problem.contains("only one runs"));
 }
 
+#[test]
+fn each_standby_is_ready_or_has_an_obstacle() {
+    let standby = |change: fn(&mut RunReport)| {
+        service(true, |run| {
+            (run.since, run.phase) = (None, Some(AppPhase::Standby));
+            change(run);
+        })
+    };
+    let app = recorded([
+        service(true, |_| ()),
+        standby(|_| ()),
+        standby(|run| run.has_failed_to_start = true),
+        standby(|run| run.lacks_database = true),
+        standby(|run| run.is_silent = true),
+        standby(|run| run.phase = Some(AppPhase::Preparing)),
+    ]);
+    assert_eq!(app.ready, ["2"]);
+    assert_eq!(
+        Vec::from_iter(app.obstacles.iter().map(|(id, why)| format!("{id}: {why}"))),
+        [
+            "3: its last start has failed",
+            "4: it can't serve one of the app's databases",
+            "5: its `quire run` doesn't respond",
+            "6: it is about to start the app",
+        ]
+    );
+}
+
 /// Regression: the worker never started, and the status was healthy.
 #[test]
 fn a_worker_is_down_beside_an_earlier_command() {

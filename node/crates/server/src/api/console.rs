@@ -39,9 +39,9 @@ macro_rules! files {
 }
 
 files! {
-    "api.js" "apps.js" "browse.js" "cell.js" "chart.js" "cluster.js" "complete.js" "csv.js" "databases.js"
+    "api.js" "apps.js" "browse.js" "card.js" "cell.js" "chart.js" "cluster.js" "complete.js" "csv.js" "databases.js"
     "definition.js" "delete.js" "dialog.js" "differences.js" "dom.js" "editor.js" "edits.js" "events.js" "failover.js" "feed.js"
-    "files.js" "filters.js" "grid.js" "history.js" "icon.svg" "main.js" "members.js" "plan.js" "plots.js" "query.js"
+    "files.js" "filters.js" "grid.js" "history.js" "icon.svg" "main.js" "members.js" "output.js" "plan.js" "plots.js" "query.js"
     "references.js" "response.js" "restore.js" "result.js" "save.js" "schema.js" "search.js" "snapshot.js"
     "split.js" "spreadsheet.js" "sql.js" "store.js" "style.css" "table.js" "tree.js" "typing.js" "undo.js"
     "value.js" "watch.js"
