@@ -57,9 +57,9 @@ pub const OVERDUE_AFTER: Duration = Duration::from_secs(15);
 /// That leaves a slow app the time for three errors, and is less than the proxy holds a request.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The flags that decide what follows a failure.
+/// The flags on which the decisions depend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct RestartPolicy {
+pub struct RunPolicy {
     /// `--single`.
     pub single: bool,
     /// `--restart`.
@@ -110,7 +110,7 @@ struct Process {
 /// The state of one runner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct AppMachine {
-    policy: RestartPolicy,
+    policy: RunPolicy,
     phase: AppPhase,
     /// `None` while nothing has ended the current start.
     next: Option<Next>,
@@ -135,7 +135,7 @@ pub struct AppMachine {
 
 impl AppMachine {
     /// Starts a runner. `was_active` means that its predecessor has ended without `--on-standby`.
-    pub fn start(policy: RestartPolicy, was_active: bool) -> (AppMachine, Vec<AppEffect>) {
+    pub fn start(policy: RunPolicy, was_active: bool) -> (AppMachine, Vec<AppEffect>) {
         let mut machine = AppMachine {
             policy,
             phase: AppPhase::Standby,
@@ -522,7 +522,7 @@ impl AppMachine {
     }
 
     fn after_failure(&self, is_unresponsive: bool, is_looping: bool) -> Next {
-        let RestartPolicy { single, restarts, .. } = self.policy;
+        let RunPolicy { single, restarts, .. } = self.policy;
         if !single {
             return if restarts || is_unresponsive { Next::Restart } else { Next::End(Ending::Failed) };
         }

@@ -13,7 +13,7 @@ mod defect;
 mod scenarios;
 
 use super::{
-    AppDestination, AppEffect, AppEvent, AppExit, AppMachine, AppObservation, AppPhase, RestartPolicy,
+    AppDestination, AppEffect, AppEvent, AppExit, AppMachine, AppObservation, AppPhase, RunPolicy,
     SpawnedApp, StartOutcome,
 };
 use crate::health::ProbeVerdict;
@@ -114,7 +114,7 @@ struct World {
 
 #[derive(Clone, Copy, Debug)]
 struct Scenario {
-    policy: RestartPolicy,
+    policy: RunPolicy,
     defects: [Defect; NODES],
     /// What is wrong with the new release.
     new_defects: [Defect; NODES],

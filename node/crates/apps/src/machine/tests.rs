@@ -1,7 +1,7 @@
 use super::*;
 
 /// The effects of these events on a runner whose app has passed a probe.
-fn after(policy: RestartPolicy, events: &[AppEvent]) -> (AppMachine, Vec<AppEffect>) {
+fn after(policy: RunPolicy, events: &[AppEvent]) -> (AppMachine, Vec<AppEffect>) {
     let mut machine = AppMachine::start(policy, false).0;
     machine.step(AppEvent::Granted);
     while machine.phase() != AppPhase::Starting {
@@ -25,7 +25,7 @@ fn exit_0(is_server: bool) -> AppEvent {
 #[test]
 fn a_server_that_exits_with_0_is_missed() {
     let ending = |has_health, is_server| {
-        after(RestartPolicy { single: true, restarts: true, has_health }, &[exit_0(is_server)]).0.ending()
+        after(RunPolicy { single: true, restarts: true, has_health }, &[exit_0(is_server)]).0.ending()
     };
     assert_eq!(ending(false, false), Some(Ending::Retired));
     assert_eq!(ending(false, true), Some(Ending::Stopped));
@@ -37,7 +37,7 @@ fn a_server_that_exits_with_0_is_missed() {
 fn an_unresponsive_app_moves_if_it_can_and_is_restarted_otherwise() {
     let is_restarted = |single, has_standby| {
         let observed = AppEvent::Observed(AppObservation { has_standby, ..AppObservation::default() });
-        let policy = RestartPolicy { single, restarts: single, has_health: true };
+        let policy = RunPolicy { single, restarts: single, has_health: true };
         let events =
             [observed, probed(ProbeVerdict::Unresponsive), exit_0(true), AppEvent::Finished { is_ok: true }];
         after(policy, &events).1.contains(&AppEffect::AwaitRestart)
@@ -50,7 +50,7 @@ fn an_unresponsive_app_moves_if_it_can_and_is_restarted_otherwise() {
 
 #[test]
 fn a_failure_of_on_active_outlasts_on_standby_but_not_the_round() {
-    let policy = RestartPolicy { single: true, restarts: false, has_health: false };
+    let policy = RunPolicy { single: true, restarts: false, has_health: false };
     let has_failed_hook = |on_active, on_standby| {
         let mut machine = AppMachine::start(policy, false).0;
         machine.step(AppEvent::Granted);
@@ -68,7 +68,7 @@ fn a_failure_of_on_active_outlasts_on_standby_but_not_the_round() {
 
 #[test]
 fn a_restart_beside_a_worker_stores_its_files_if_on_active_fails() {
-    let policy = RestartPolicy { single: true, restarts: true, has_health: false };
+    let policy = RunPolicy { single: true, restarts: true, has_health: false };
     let exit = AppExit::Ended { is_success: false, recent_failures: 0, is_server: true, has_sidecars: true };
     let [ok, failed] = [true, false].map(|is_ok| AppEvent::Finished { is_ok });
     let effects = after(policy, &[AppEvent::Exited(exit), ok, ok, failed, ok, ok]).1;

@@ -20,7 +20,7 @@ use crate::cluster::node_process::NodeProcess;
 use crate::system::systemd;
 use nix::sys::signal::Signal;
 use quire_node_apps::health::ProbeHistory;
-use quire_node_apps::machine::{AppEvent, AppMachine, RestartPolicy};
+use quire_node_apps::machine::{AppEvent, AppMachine, RunPolicy};
 use quire_node_apps::probe::{AddressCheck, HealthFailure};
 use quire_node_apps::{AppPhase, Ending, ExitCause, RunReport, printable};
 use quire_node_files::FlushServer;
@@ -111,7 +111,7 @@ impl<'a> Driver<'a> {
     ) -> anyhow::Result<(Ending, u8)> {
         let (single, has_health) = (app.args.single.is_some(), app.args.health.is_some());
         let was_active = app.hooks.was_active() && !neighbors::is_active(&app.summaries, &app.name);
-        let policy = RestartPolicy { single, restarts: app.args.restart, has_health };
+        let policy = RunPolicy { single, restarts: app.args.restart, has_health };
         let (machine, effects) = AppMachine::start(policy, was_active);
         let mut this = Driver {
             app,

@@ -3,7 +3,7 @@
 use super::*;
 
 fn scenario(defects: [Defect; NODES], restarts: bool, max_faults: u8, is_timed: bool) -> Scenario {
-    let policy = RestartPolicy { single: true, restarts, has_health: true };
+    let policy = RunPolicy { single: true, restarts, has_health: true };
     let is_long = std::env::var_os("QUIRE_LONG").is_some_and(|value| !value.is_empty() && value != "0");
     Scenario {
         policy,
