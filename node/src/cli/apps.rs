@@ -24,6 +24,10 @@ pub(super) fn run(action: &AppAction) -> anyhow::Result<ExitCode> {
             })?;
             let message = format!("{app} runs on node {}", text(&moved["to"]));
             print(args.json, &moved, format_args!("{}", printable(&message)));
+            // Scripts read the node from the end of standard output.
+            if let Some(release) = moved["release"].as_str().filter(|_| !args.json) {
+                eprintln!("quire: its release is {}", printable(release));
+            }
         }
         AppAction::Logs(args) => app_logs::run(args)?,
         AppAction::Revert(args) => super::revert::revert_app(args)?,

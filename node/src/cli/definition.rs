@@ -18,7 +18,7 @@ pub(super) fn hash(config: &RunConfig, directory: &Path, sidecars: Option<&str>)
     let paths =
         |paths: &[PathBuf]| BTreeSet::from_iter(paths.iter().map(|path| relative(&directory.join(path))));
     let command = config.app.iter().map(|word| without_own_addresses(&relative(Path::new(word)), config));
-    short_hash(&json!([
+    let definition = json!([
         Vec::from_iter(command),
         [paths(&config.db), paths(config.dir.as_slice()), paths(&config.files)],
         BTreeSet::from_iter(&config.ignore),
@@ -30,7 +30,11 @@ pub(super) fn hash(config: &RunConfig, directory: &Path, sidecars: Option<&str>)
         BTreeSet::from_iter(config.trusted_proxy.iter().map(ToString::to_string)),
         config.forward.len(),
         sidecars,
-    ]))
+    ]);
+    match &config.release_command {
+        Some(command) => short_hash(&json!([definition, command.0])),
+        None => short_hash(&definition),
+    }
 }
 
 /// `None` for an app without workers or jobs, which is then the same as one that flags define.
@@ -73,5 +77,7 @@ mod tests {
             assert_ne!(of(&line.replace(part, "other"), "/a", None), first, "{part}");
         }
         assert_ne!(of(line, "/a", Some("a worker")), first);
+        assert_eq!(of(&line.replace("--single", "--single --release 2"), "/a", None), first);
+        assert_ne!(of(&line.replace("--single", "--single --release-command migrate"), "/a", None), first);
     }
 }

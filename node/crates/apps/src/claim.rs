@@ -18,6 +18,7 @@
 //! contact that a majority has had with an earlier leader. Each grant and each renewal needed a quorum, so none is later.
 //! Until a majority has reported that time, the leader counts from the start of its term.
 
+use crate::release::ReleaseDifference;
 use quire_node_core::lease::Who;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -75,6 +76,22 @@ pub enum Renewal {
     Lost,
 }
 
+/// How well a node could take an app over. The lowest rank is the best.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StandbyRank {
+    /// Whether it has a known fault.
+    pub is_impaired: bool,
+    /// How it differs from the last start that has passed.
+    pub difference: Option<ReleaseDifference>,
+}
+
+impl StandbyRank {
+    /// Whether a node of this rank leaves a free claim to one of the other.
+    pub fn yields_to(self, other: StandbyRank) -> bool {
+        !other.is_impaired && other < self
+    }
+}
+
 /// The leader's claims, by app name.
 #[derive(Debug, Default)]
 pub struct ClaimTable {
@@ -83,8 +100,8 @@ pub struct ClaimTable {
     claims: BTreeMap<String, Claim>,
     /// When all claims of earlier terms have expired, according to a majority.
     all_expired: Option<Instant>,
-    /// By app and node: when a node without a known fault last requested the claim.
-    preferred: BTreeMap<(String, u64), Instant>,
+    /// By app and node: the last request for the claim.
+    requests: BTreeMap<(String, u64), (Instant, StandbyRank)>,
     /// By app: when a requester first found the claim free.
     vacant_since: BTreeMap<String, Instant>,
 }
@@ -137,21 +154,23 @@ impl ClaimTable {
 
     /// Whether a node without a known fault, other than `asker`, requests an app's claim.
     pub fn has_ready_standby(&self, app: &str, asker: u64, now: Instant) -> bool {
-        let mut requests = self.preferred.range((app.to_owned(), 0)..=(app.to_owned(), u64::MAX));
-        requests.any(|((_, node), at)| *node != asker && now.saturating_duration_since(*at) < STANDBY_TIMEOUT)
+        self.other_ranks(app, asker, now).any(|rank| !rank.is_impaired)
     }
 
-    /// Records a request, and returns whether it must leave a free claim to another node. That is so if it `is_impaired`,
-    /// and another requester isn't. The last holder may still restart its app.
-    pub fn must_yield(&mut self, app: &str, node: u64, is_impaired: bool, now: Instant) -> bool {
-        self.preferred.retain(|_, at| now.saturating_duration_since(*at) < STANDBY_TIMEOUT);
-        if is_impaired {
-            self.preferred.remove(&(app.to_owned(), node));
-        } else {
-            self.preferred.insert((app.to_owned(), node), now);
-        }
-        is_impaired
-            && self.has_ready_standby(app, node, now)
+    /// The ranks of the nodes other than `asker` that request an app's claim.
+    fn other_ranks(&self, app: &str, asker: u64, now: Instant) -> impl Iterator<Item = StandbyRank> {
+        let requests = self.requests.range((app.to_owned(), 0)..=(app.to_owned(), u64::MAX));
+        requests.filter_map(move |((_, node), (at, rank))| {
+            (*node != asker && now.saturating_duration_since(*at) < STANDBY_TIMEOUT).then_some(*rank)
+        })
+    }
+
+    /// Records a request, and returns whether it must leave a free claim to a node with a better rank. The last holder may
+    /// still restart its app.
+    pub fn must_yield(&mut self, app: &str, node: u64, rank: StandbyRank, now: Instant) -> bool {
+        self.requests.retain(|_, (at, _)| now.saturating_duration_since(*at) < STANDBY_TIMEOUT);
+        self.requests.insert((app.to_owned(), node), (now, rank));
+        self.other_ranks(app, node, now).any(|other| rank.yields_to(other))
             && self.holder(app, now).is_none()
             && self.claims.get(app).is_none_or(|claim| claim.who.node != node)
     }
@@ -199,7 +218,7 @@ impl ClaimTable {
             wanted: None,
         };
         self.claims.insert(app.to_owned(), claim);
-        self.preferred.remove(&(app.to_owned(), who.node));
+        self.requests.remove(&(app.to_owned(), who.node));
         ClaimResponse::Reserved { before }
     }
 
@@ -321,16 +340,28 @@ mod tests {
 
     /// Regression: a standby on which the app had failed to start won the next failover.
     #[test]
-    fn an_impaired_node_yields_while_another_one_requests_the_claim() {
-        let now = Instant::now();
-        let mut table = table(now);
-        request(&mut table, 1, now);
-        table.grant(APP, who(1), 7, now);
-        assert!(!table.must_yield(APP, 3, false, now));
-        assert!(!table.must_yield(APP, 2, true, now), "it has to count as a standby");
-        table.release(APP, who(1));
-        assert!(table.must_yield(APP, 2, true, now) && !table.must_yield(APP, 1, true, now));
-        assert!(!table.must_yield(APP, 2, true, now + STANDBY_TIMEOUT));
+    fn a_node_yields_while_a_better_one_requests_the_claim() {
+        let ready = |difference| StandbyRank { is_impaired: false, difference };
+        let impaired = StandbyRank { is_impaired: true, difference: None };
+        let ranks = [
+            ready(None),
+            ready(Some(ReleaseDifference::Variables)),
+            ready(Some(ReleaseDifference::Release)),
+            ready(Some(ReleaseDifference::Untried)),
+            impaired,
+        ];
+        for (better, worse) in ranks.into_iter().zip(ranks.into_iter().skip(1)) {
+            let now = Instant::now();
+            let mut table = table(now);
+            request(&mut table, 1, now);
+            table.grant(APP, who(1), 7, now);
+            assert!(!table.must_yield(APP, 3, better, now));
+            assert!(!table.must_yield(APP, 2, worse, now), "it has to count as a standby");
+            table.release(APP, who(1));
+            assert!(table.must_yield(APP, 2, worse, now) && !table.must_yield(APP, 1, worse, now));
+            assert!(!table.must_yield(APP, 3, better, now));
+            assert!(!table.must_yield(APP, 2, worse, now + STANDBY_TIMEOUT));
+        }
     }
 
     #[test]

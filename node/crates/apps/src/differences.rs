@@ -17,12 +17,27 @@ pub(crate) fn between(active: &RunReport, standby: &RunReport) -> Vec<AppFault> 
         let problem = "its definition differs from the active machine's".into();
         add(FaultCause::DefinitionDiffers, problem, "Use the same file or flags on all machines");
     }
+    // A pin is a fault of its own, which says that the standbys differ.
+    if let (Some(expected), Some(own)) = (&active.release, &standby.release)
+        && expected != own
+        && !active.is_pinned
+    {
+        let problem = format!("it has release {own}, but the active machine runs {expected}");
+        add(FaultCause::ReleaseDiffers, problem, "Finish the deploy, or deploy the running release there");
+    }
     if let (Some(expected), Some(own)) = (&active.variables, &standby.variables)
         && !expected.is_subset(own)
     {
         let names = Vec::from_iter(expected.difference(own).take(MAX_NAMED).map(String::as_str)).join(", ");
         let problem = format!("it lacks variables that the active machine has, such as {names}");
         add(FaultCause::VariablesMissing, problem, "Add them to the app's environment file there");
+    } else if let (Some(expected), Some(own)) = (&active.variables_digest, &standby.variables_digest)
+        && expected != own
+        && !active.is_pinned
+    {
+        let problem = "its variables differ from those that the app runs with".into();
+        let remedy = "Unless that is intended, give all machines the same environment file, and move the app";
+        add(FaultCause::VariablesDiffer, problem, remedy);
     }
     hints
 }
@@ -44,5 +59,18 @@ mod tests {
         let [definition, variables] = between(&active, &run("b", &["PORT"])).try_into().unwrap();
         assert_eq!(definition.cause, FaultCause::DefinitionDiffers);
         assert!(variables.problem.ends_with("such as SECRET_KEY"), "{variables}");
+    }
+
+    #[test]
+    fn another_release_and_other_values_are_named() {
+        let run = |release: &str, digest: &str| RunReport {
+            release: Some(release.into()),
+            variables_digest: Some(digest.into()),
+            ..RunReport::default()
+        };
+        let causes =
+            |standby| Vec::from_iter(between(&run("1", "a"), &standby).iter().map(|hint| hint.cause));
+        assert_eq!(causes(run("1", "a")), []);
+        assert_eq!(causes(run("2", "b")), [FaultCause::ReleaseDiffers, FaultCause::VariablesDiffer]);
     }
 }

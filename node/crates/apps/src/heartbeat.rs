@@ -12,7 +12,7 @@
 
 use super::AppPhase;
 use crate::Whereabouts;
-use crate::release::StartOrigin;
+use crate::release::{PassedReleases, StartOrigin};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -100,6 +100,9 @@ pub struct HeartbeatResponse {
     pub is_recorded: bool,
     /// For a primary that prepares a start: how that has come about. Nodes up to 0.5.0 don't say.
     pub origin: Option<StartOrigin>,
+    /// With that: the releases that have passed. Nodes up to 0.6.0 know none.
+    #[serde(skip_serializing_if = "PassedReleases::is_empty")]
+    pub releases: PassedReleases,
     /// For the primary: see [`AppRecord::listeners`](crate::record::AppRecord::listeners).
     pub listeners: Option<crate::record::OwnListeners>,
     /// Why the flush has failed.

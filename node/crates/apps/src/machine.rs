@@ -2,9 +2,9 @@
 //! process and the proxy; `quire-node-run` performs them. It has no clock: a timer is an effect, and its end an event.
 //!
 //! ```text
-//! Standby ─► Activating ─► Preparing ─► Starting ─► Healthy ─► Draining ─► Stopping
-//!  ▲   ▲                                                                      │
-//!  │   ├──────────────────── Deactivating ◄── (Restarting) ◄── Flushing ◄─────┘
+//! Standby ─► Activating ─► Preparing ─► (Releasing) ─► Starting ─► Healthy ─► Draining ─► Stopping
+//!  ▲   ▲                                                                                     │
+//!  │   ├──────────────────── Deactivating ◄── (Restarting) ◄── Flushing ◄────────────────────┘
 //!  │   └── Backoff ◄───────────┤
 //! Deferring ◄─┘                └─► (HandingOver) ─► Closing ─► Ended
 //! ```
@@ -21,11 +21,17 @@
 //! - A move gives no request to a start that may fail, and no request waits for ever.
 //! - An app that has served, and no longer does, is reported.
 //! - An app that fails on every node comes to rest, and so does a move.
+//! - A release starts only after its release command has succeeded, and a move succeeds only if the whole release works.
+//! - No probe passes for a release that has passed nowhere, so a rolling update to a broken one stops at its first machine.
 //!
 //! **Starts.** A start *fails* if the app exits before its first pass, or is [`ProbeVerdict::Broken`]. The app then goes to a
 //! ready standby, which this node isn't until the app passes here or there is a reason to retry. Without one, it keeps running or
 //! is restarted. During a move, the leader sees the same failure, and names the origin as that standby. A failed start of a
 //! pinned release says nothing about the deployed one, so that is started next.
+//!
+//! **Releases.** The release command is the first process of a start that [needs it](crate::release::PassedReleases::needs_command),
+//! and its failure is a failed start. A runner with `--release` asks once for a move that tries its release, and serves no clients
+//! until that release has passed somewhere.
 //!
 //! **Restarts.** A restart takes a new claim, which waits for the sidecars, and ensures that all transactions of the last
 //! start are decided. If there are sidecars, it keeps the claim and the files instead, and goes from the exit to
@@ -48,6 +54,7 @@ pub use event::{AppEvent, AppExit, SpawnedApp};
 pub use observation::{AppDestination, AppObservation};
 
 use crate::health::ProbeVerdict;
+use crate::release::ReleaseTrial;
 use crate::{AppPhase, CRASH_LOOP_FAILURES, Ending, Whereabouts};
 use std::time::Duration;
 
@@ -58,7 +65,7 @@ pub const OVERDUE_AFTER: Duration = Duration::from_secs(15);
 const HOLD_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The flags on which the decisions depend.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RunPolicy {
     /// `--single`.
     pub single: bool,
@@ -66,6 +73,21 @@ pub struct RunPolicy {
     pub restarts: bool,
     /// `--health`.
     pub has_health: bool,
+    /// `--release`.
+    pub has_release_id: bool,
+    /// `--release-command`.
+    pub has_release_command: bool,
+}
+
+/// Whose connections a machine's proxy accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProxyAccess {
+    /// Nobody's: it doesn't listen.
+    Closed,
+    /// Those that standbys forward. Its own clients wait, as one of them may be the probe of a rolling update.
+    Standbys,
+    /// Everybody's.
+    Open,
 }
 
 /// What follows the current start. Later variants override earlier ones.
@@ -94,7 +116,7 @@ enum StartAge {
     HoldOver,
 }
 
-/// The app's process, from its spawn to its exit.
+/// The process of the app or of its release command, from its spawn to its exit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Process {
     is_pinned: bool,
@@ -102,7 +124,6 @@ struct Process {
     has_served: bool,
     /// The verdict of the start's last probe.
     verdict: Option<ProbeVerdict>,
-    age: StartAge,
     /// Whether it is being stopped because it fails its probes.
     is_given_up: bool,
 }
@@ -120,6 +141,10 @@ pub struct AppMachine {
     /// Whether `--on-standby` is due.
     is_activated: bool,
     process: Option<Process>,
+    /// It counts from the start's first process.
+    age: StartAge,
+    /// `None` without `--release`.
+    trial: Option<ReleaseTrial>,
     /// The hook whose failure still matters.
     failed_hook: Option<Hook>,
     has_failed_to_start: bool,
@@ -144,6 +169,8 @@ impl AppMachine {
             keeps_claim: false,
             is_activated: policy.single && was_active,
             process: None,
+            age: StartAge::Young,
+            trial: (policy.single && policy.has_release_id).then_some(ReleaseTrial::Due),
             failed_hook: None,
             has_failed_to_start: false,
             had_start_errors: false,
@@ -177,7 +204,21 @@ impl AppMachine {
             return false;
         }
         // A failed start that keeps running has no standby to go to.
-        process.verdict == Some(ProbeVerdict::Broken) || process.age == StartAge::HoldOver
+        process.verdict == Some(ProbeVerdict::Broken) || self.age == StartAge::HoldOver
+    }
+
+    /// A probe of the app's port must not pass for a release that is untried, even if another machine serves the app.
+    pub fn proxy_access(&self) -> ProxyAccess {
+        match self.trial {
+            None | Some(ReleaseTrial::Passed) => ProxyAccess::Open,
+            Some(_) if self.admits_requests() => ProxyAccess::Standbys,
+            Some(_) => ProxyAccess::Closed,
+        }
+    }
+
+    /// See [`RunReport::trial`](crate::RunReport::trial).
+    pub fn trial(&self) -> Option<ReleaseTrial> {
+        self.trial
     }
 
     /// Whether workers may begin. They don't wait for the app's other ports, which may be their own.
@@ -191,19 +232,20 @@ impl AppMachine {
         self.policy.has_health && matches!(self.verdict(), Some(Settling | AwaitsPorts | Passed))
     }
 
-    /// The app's uptime at which [`AppEvent::DeadlinePassed`] is due.
+    /// When [`AppEvent::DeadlinePassed`] is due, counted from the start's first process.
     pub fn next_deadline(&self) -> Option<Duration> {
-        match (self.phase, self.process?.age) {
-            (AppPhase::Starting, StartAge::Young) => Some(OVERDUE_AFTER),
-            (AppPhase::Starting, StartAge::Overdue) => Some(HOLD_TIMEOUT),
-            _ => None,
+        match self.age {
+            _ if self.process.is_none() || !self.phase.is_starting() => None,
+            StartAge::Young => Some(OVERDUE_AFTER),
+            StartAge::Overdue => Some(HOLD_TIMEOUT),
+            StartAge::HoldOver => None,
         }
     }
 
     /// Whether the start takes so long that it is an outage. Only a first installation and a move are excused.
     pub fn is_overdue(&self) -> bool {
         let Some(process) = self.process else { return false };
-        if self.phase != AppPhase::Starting || process.age < StartAge::Overdue {
+        if !self.phase.is_starting() || self.age < StartAge::Overdue {
             return false;
         }
         // A failed start is reported as such.
@@ -235,10 +277,13 @@ impl AppMachine {
 
     /// Handles an event, and returns the effects in their order. Events that don't apply to the phase are ignored.
     pub fn step(&mut self, event: AppEvent) -> Vec<AppEffect> {
-        use AppPhase::{Closing, Draining, HandingOver, Healthy, Standby, Starting, Stopping};
+        use AppPhase::{
+            Closing, Draining, HandingOver, Healthy, Preparing, Releasing, Standby, Starting, Stopping,
+        };
         match (event, self.phase) {
             (AppEvent::Granted, Standby) => {
                 self.has_claim = true;
+                self.begin_trial();
                 self.activate()
             }
             (AppEvent::ClaimLost, _) if self.process.is_some() => {
@@ -246,7 +291,14 @@ impl AppMachine {
             }
             (AppEvent::ClaimLost | AppEvent::Evicted, _) => self.evict(),
             (AppEvent::Finished { is_ok }, _) => self.finish(is_ok),
-            (AppEvent::Spawned(spawned), Starting) => {
+            (AppEvent::Prepared { needs_command }, Preparing) => {
+                self.keeps_claim = false;
+                if needs_command && self.policy.has_release_command {
+                    return self.enter(Releasing, AppEffect::SpawnReleaseCommand);
+                }
+                self.enter(Starting, AppEffect::Spawn)
+            }
+            (AppEvent::Spawned(spawned), Releasing | Starting) => {
                 let SpawnedApp { deploys, is_pinned, has_served } = spawned;
                 self.process = Some(Process { is_pinned, has_served, ..Process::default() });
                 (self.deploys, self.had_start_errors) = (deploys, false);
@@ -256,14 +308,15 @@ impl AppMachine {
             (AppEvent::Probed { verdict: ProbeVerdict::Unresponsive, .. }, Healthy) if !self.stays_put() => {
                 self.give_up()
             }
-            (AppEvent::DeadlinePassed, Starting) => {
-                if let Some(process) = &mut self.process {
-                    process.age =
-                        if process.age == StartAge::Young { StartAge::Overdue } else { StartAge::HoldOver };
-                }
+            (AppEvent::DeadlinePassed, Releasing | Starting) => {
+                self.age = if self.age == StartAge::Young { StartAge::Overdue } else { StartAge::HoldOver };
                 Vec::new()
             }
-            (AppEvent::Exited(exit), Starting | Healthy | Draining | Stopping) => self.exit(exit),
+            (AppEvent::ReleaseCommandPassed, Releasing) => {
+                self.process = None;
+                self.enter(Starting, AppEffect::Spawn)
+            }
+            (AppEvent::Exited(exit), Releasing | Starting | Healthy | Draining | Stopping) => self.exit(exit),
             // A repeated signal is impatient.
             (AppEvent::Stop(_), HandingOver | Closing) => {
                 self.phase = AppPhase::Ended;
@@ -295,6 +348,12 @@ impl AppMachine {
 
     fn is_given_up(&self) -> bool {
         self.process.is_some_and(|process| process.is_given_up)
+    }
+
+    fn begin_trial(&mut self) {
+        if self.trial == Some(ReleaseTrial::Due) {
+            self.trial = Some(ReleaseTrial::Begun);
+        }
     }
 
     fn evict(&mut self) -> Vec<AppEffect> {
@@ -329,12 +388,18 @@ impl AppMachine {
     }
 
     fn observe(&mut self, observation: AppObservation) -> Vec<AppEffect> {
-        use AppPhase::{Closing, Deferring, HandingOver, Standby, Starting};
+        use AppPhase::{Closing, Deferring, HandingOver, Standby};
         let AppObservation { holder, is_vacant, destination, has_standby, has_ready_standby, .. } =
             observation;
         self.has_standby = has_standby;
         self.has_ready_standby = has_ready_standby && self.policy.single;
         self.is_target = destination == AppDestination::Here;
+        if self.is_target {
+            self.begin_trial();
+        }
+        if observation.has_passed_release && self.trial.is_some() {
+            self.trial = Some(ReleaseTrial::Passed);
+        }
         let is_elsewhere = holder == Whereabouts::Elsewhere;
         let must_leave = matches!(destination, AppDestination::Elsewhere | AppDestination::Back);
         match self.phase {
@@ -344,8 +409,9 @@ impl AppMachine {
             Deferring if is_vacant || self.is_target => self.enter(Standby, AppEffect::RequestClaim),
             HandingOver if is_elsewhere => self.enter(Closing, AppEffect::Close),
             phase if must_leave && self.has_claim && !self.is_given_up() => {
-                // The move has timed out. One that is cancelled says nothing about this node.
-                self.has_failed_to_start |= phase == Starting && destination == AppDestination::Back;
+                // The move has timed out, or a worker has failed. One that is cancelled says nothing about this node.
+                let has_process = phase.is_starting() || phase == AppPhase::Healthy;
+                self.has_failed_to_start |= has_process && destination == AppDestination::Back;
                 self.leave(Next::StandBy, true)
             }
             _ => Vec::new(),
@@ -413,7 +479,9 @@ impl AppMachine {
 
     /// Ends the current start, if there is one.
     fn leave(&mut self, next: Next, drains: bool) -> Vec<AppEffect> {
-        use AppPhase::{Backoff, Deferring, Draining, Healthy, Preparing, Restarting, Standby, Starting};
+        use AppPhase::{
+            Backoff, Deferring, Draining, Healthy, Preparing, Releasing, Restarting, Standby, Starting,
+        };
         if self.ending().is_none() {
             self.next = self.next.max(Some(next));
         }
@@ -421,6 +489,7 @@ impl AppMachine {
             Standby | Deferring | Backoff => self.release(),
             Restarting | Preparing if self.keeps_claim => self.flush(self.has_claim),
             Preparing => self.flush(false),
+            Releasing => self.enter(AppPhase::Stopping, AppEffect::Terminate),
             Starting | Healthy if drains => self.enter(Draining, AppEffect::Drain),
             Starting | Healthy | Draining if !drains => self.enter(AppPhase::Stopping, AppEffect::Terminate),
             Restarting => self.deactivate(),
@@ -438,10 +507,6 @@ impl AppMachine {
             }
             AppPhase::Activating => {
                 [self.fail(StartOutcome::NotSpawned, Next::Offer, true), self.abandon_start()].concat()
-            }
-            AppPhase::Preparing if is_ok => {
-                self.keeps_claim = false;
-                self.enter(AppPhase::Starting, AppEffect::Spawn)
             }
             AppPhase::Preparing => {
                 let failed = self.fail(StartOutcome::NotSpawned, Next::Offer, self.policy.has_health);
@@ -482,6 +547,7 @@ impl AppMachine {
     fn exit(&mut self, exit: AppExit) -> Vec<AppEffect> {
         let has_health = self.policy.has_health;
         let Process { verdict, is_pinned, is_given_up, .. } = self.process.take().unwrap_or_default();
+        self.age = StartAge::Young;
         let has_passed = verdict == Some(ProbeVerdict::Passed);
         let failure = if has_passed { StartOutcome::Crash } else { StartOutcome::FailedStart };
         let mut effects = Vec::new();

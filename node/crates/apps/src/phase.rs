@@ -12,6 +12,8 @@ pub enum AppPhase {
     Deferring,
     /// `--on-active` runs.
     Activating,
+    /// The release command runs.
+    Releasing,
     /// The app runs, and hasn't passed a health check yet.
     Starting,
     /// The app has passed one.
@@ -43,6 +45,11 @@ impl AppPhase {
     /// Whether the proxy connects new clients to the app on this machine.
     pub fn serves(self) -> bool {
         matches!(self, AppPhase::Starting | AppPhase::Healthy)
+    }
+
+    /// Whether a start has a process, and hasn't passed yet.
+    pub fn is_starting(self) -> bool {
+        matches!(self, AppPhase::Releasing | AppPhase::Starting)
     }
 
     /// Whether the runner would take the app over.

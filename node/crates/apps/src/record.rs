@@ -2,15 +2,16 @@
 //! Version 0.3.0 stores such a setting, and warns that it doesn't know it.
 //!
 //! A record changes when a runner first appears on a node, changes or retires, during a move, and when the app starts on
-//! another node, with other paths or behind another server. Other starts and failures are only in the nodes' reports.
+//! another node, with other paths, behind another server, or with another release or other variables. Other starts and failures are only in the nodes' reports.
 
 mod moves;
 
-pub use moves::{AppMove, MoveEnd, MoveStage};
+pub use moves::{AppMove, AppRunners, MoveEnd, MoveKind, MoveStage, MoveTimes, WORKER_UPTIME};
 
 use super::data::AppData;
 use super::revert::{AppRevert, FinishedRevert};
-use super::{NameCheck, RunReport};
+use super::{AppPhase, NameCheck, RunReport};
+use crate::release::{PassedReleases, ReleaseTrial};
 use quire_node_core::settings::{APP_KEY_PREFIX, ClusterSettings};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +43,9 @@ pub struct AppRecord {
     /// Those of the last start that has passed. A leader up to 0.5.0 drops this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub listeners: Option<OwnListeners>,
+    /// A leader up to 0.6.0 drops this key.
+    #[serde(skip_serializing_if = "PassedReleases::is_empty")]
+    pub releases: PassedReleases,
 }
 
 /// Where the app's own processes listen, rather than a web server or a port forwarder in front of them.
@@ -90,6 +94,7 @@ impl AppRecord {
     }
 
     /// The record for a cluster that is restored from the archive. That expects the app, but on no particular node.
+    /// Its data may be from before a migration, so all releases are untried.
     pub fn without_nodes(&self) -> AppRecord {
         let former = AppDeclaration {
             single: self.nodes.values().any(|it| it.single),
@@ -99,7 +104,8 @@ impl AppRecord {
             ..AppDeclaration::default()
         };
         let data = self.data.as_ref().map(|it| AppData { paths: it.paths.clone(), ..AppData::default() });
-        AppRecord { nodes: [(FORMER_NODES, former)].into(), last_move: None, data, ..self.clone() }
+        let (nodes, releases) = ([(FORMER_NODES, former)].into(), PassedReleases::default());
+        AppRecord { nodes, last_move: None, data, releases, ..self.clone() }
     }
 
     /// The names of the app's databases of `--db`, and of its catalog of `--dir`.
@@ -130,6 +136,32 @@ impl AppRecord {
     /// The only node that may get the claim, during a move.
     pub fn target(&self) -> Option<u64> {
         Some(self.last_move.as_ref()?.target()?.node)
+    }
+
+    /// Whether a runner's app has passed its start as a whole. During a move, a worker may still fail it.
+    pub fn has_passed_start(&self, run: &RunReport) -> bool {
+        run.single && run.phase == Some(AppPhase::Healthy) && self.target().is_none()
+    }
+
+    /// Whether a runner's release has passed a start, there or elsewhere.
+    pub fn has_passed_release(&self, run: &RunReport) -> bool {
+        self.releases.contains(run.release.as_deref()) || self.has_passed_start(run)
+    }
+
+    /// Whether a standby gets the move that tries its release. If the holder has the same release, that start is the trial.
+    pub fn admits_trial(&self, standby: &RunReport, holder: &RunReport) -> bool {
+        standby.trial == Some(ReleaseTrial::Due)
+            && self.claimant().is_none()
+            && !self.has_passed_release(standby)
+            && standby.release != holder.release
+    }
+
+    /// Takes the move to its next stage. `target` is the runner that has ended the last one.
+    pub fn advance_move(&mut self, next: AppMove, target: Option<&RunReport>) {
+        if let Some(run) = target.filter(|_| next.stage == MoveStage::Done && next.error.is_none()) {
+            self.releases.record(&run.release_id());
+        }
+        self.last_move = Some(next);
     }
 
     /// Whether a `--single` runner of another name is that of this app, `name`, with changed flags. It must have the

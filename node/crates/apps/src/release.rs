@@ -1,10 +1,14 @@
-//! Which release a machine starts.
+//! Which release a machine starts, and which ones [have passed](PassedReleases).
 //!
 //! A start normally uses what is deployed. But a failed move returns to the release that it has left, as the deployed one may
 //! be why it has failed. The machine *pins* that release until another one is deployed, or until the deployed one has passed elsewhere.
 //! It also drops the pin if a start of it fails: the deployed release may have migrated the database, or replaced the code in place.
 //!
 //! If the origin's runner is restarted during a move, the app returns to the deployed release.
+
+mod passed;
+
+pub use passed::{PassedReleases, ReleaseDifference, ReleaseId, ReleaseTrial};
 
 use crate::PassedStart;
 use serde::{Deserialize, Serialize};

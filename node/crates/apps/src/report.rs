@@ -10,6 +10,7 @@
 use crate::AppPhase;
 use crate::data::{OtherImports, PathNames, PendingImport};
 use crate::jobs::JobTable;
+use crate::release::ReleaseTrial;
 use crate::responses::ResponseCounts;
 use crate::startup::AppStartup;
 use crate::status::AppFault;
@@ -89,14 +90,20 @@ pub struct RunReport {
     pub has_failed_to_start: bool,
     /// Whether that start has responded with errors, even if it has passed later.
     pub had_start_errors: bool,
-    /// The release that the app runs, or else would start, if its directory is behind a link.
+    /// The id of the release that the app runs, or else would start: `--release`, or the name of the directory behind a link.
     pub release: Option<String>,
+    /// Set if that is from `--release`. Nodes up to 0.6.0 drop this key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trial: Option<ReleaseTrial>,
     /// Whether that is an earlier one than is deployed, as a move has failed.
     pub is_pinned: bool,
     /// A hash of the app's definition, without what properly differs between machines.
     pub definition: Option<String>,
     /// The names of the variables in its environment files, if they are known.
     pub variables: Option<BTreeSet<String>>,
+    /// A digest of their values, under a key that only the cluster's machines have. Nodes up to 0.6.0 drop this key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub variables_digest: Option<String>,
     /// Whether no start of the app is known to have passed on this machine.
     pub is_untried: bool,
     /// Once the running app has passed its start: where its own processes listen.
@@ -416,6 +423,8 @@ pub struct NodeSummary {
     pub names: BTreeMap<u64, String>,
     /// The node's `--single` runners.
     pub neighbors: Vec<NeighborApp>,
+    /// See [`AppRecord::has_passed_release`](crate::record::AppRecord::has_passed_release). Nodes up to 0.6.0 don't say.
+    pub has_passed_release: Option<bool>,
     /// The response to a [`NameCheck`]: why the runner must not start.
     pub conflict: Option<String>,
     /// Whether the app's record has all the runner's paths; `None` if it has none.

@@ -33,6 +33,9 @@ impl AppStartup {
         if let Some(why) = run.files.as_ref().and_then(|files| files.problem.as_ref()) {
             return AppStartup::Waiting(format!("its files aren't ready: {why}"));
         }
+        if run.phase == Some(AppPhase::Releasing) {
+            return AppStartup::Waiting("its release command hasn't ended".into());
+        }
         if run.since.is_some() && run.has_health && run.phase != Some(AppPhase::Healthy) {
             let why = run.health_error.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
             return AppStartup::Waiting(format!("it hasn't passed its health check{why}"));

@@ -241,6 +241,12 @@ causes! {
     DefinitionDiffers: App, Ok;
     /// A standby lacks variables that the active machine has.
     VariablesMissing: App, Ok;
+    /// A standby has other values for its variables than the running app.
+    VariablesDiffer: App, Ok;
+    /// A standby would start another release than the one that runs.
+    ReleaseDiffers: App, Ok;
+    /// A standby serves no clients, as its `--release` has passed no start.
+    ReleaseUntried: App, Warning;
     /// No start of an app has passed on a standby.
     StandbyUntried: App, Ok;
     /// A job's last run has failed.

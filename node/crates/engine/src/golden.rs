@@ -477,7 +477,13 @@ fn golden_requests_about_apps() {
     let requests = [
         AppRequest::Declare(Some(declared.clone())),
         AppRequest::Locate { ended_claim: Some(7), data: data() },
-        AppRequest::Move { id: 9, to: Some(3), timeout_ms: 1000, fails_fast: false },
+        AppRequest::Move {
+            id: 9,
+            to: Some(3),
+            timeout_ms: 1000,
+            fails_fast: false,
+            kind: Default::default(),
+        },
         AppRequest::Remove,
         AppRequest::Forget,
     ];
@@ -494,13 +500,10 @@ fn golden_requests_about_apps() {
 
     let [from, to] = [2, 3].map(|node| MoveEnd { node, failures: 1 });
     let last_move = AppMove {
-        id: 9,
-        from,
-        to,
-        timeout_ms: 1000,
         fails_fast: false,
         stage: MoveStage::Back,
         error: Some("why".into()),
+        ..AppMove::new(9, from, to, 1000)
     };
     let record =
         AppRecord { nodes: [(2, declared)].into(), last_move: Some(last_move), ..AppRecord::default() };
@@ -525,6 +528,7 @@ fn golden_paths_of_an_app() {
             number: None,
             is_impaired: false,
             paths: Some(paths()),
+            difference: None,
         },
     ];
     let kept = golden("peers-7-paths.json", &serde_json::to_vec(&requests).unwrap());
@@ -578,6 +582,44 @@ fn golden_app_with_unreplicated_files() {
 }
 
 #[test]
+fn golden_releases_of_an_app() {
+    use crate::cluster::AppRequest;
+    use quire_node_apps::record::{AppMove, AppRecord, MoveEnd, MoveKind, MoveStage};
+    use quire_node_apps::release::{ReleaseDifference, ReleaseId};
+    let passed = ReleaseId { release: Some("v2".into()), variables: Some("0123456789abcdef".into()) };
+    let trial =
+        AppRequest::Move { id: 9, to: Some(3), timeout_ms: 1000, fails_fast: true, kind: MoveKind::Trial };
+    let about = |request| PeerRequest::App { node_id: 3, app: "shop".into(), request };
+    let claim = PeerRequest::Claim {
+        node_id: 3,
+        session: 5,
+        app: "shop".into(),
+        address: String::new(),
+        number: None,
+        is_impaired: false,
+        paths: None,
+        difference: Some(ReleaseDifference::Untried),
+    };
+    let requests = [about(AppRequest::Passed(passed.clone())), about(trial), claim];
+    let kept = golden("peers-9-releases.json", &serde_json::to_vec(&requests).unwrap());
+    let read: [PeerRequest; 3] = serde_json::from_slice(&kept).unwrap();
+    assert_eq!(format!("{read:?}"), format!("{requests:?}"));
+
+    let [from, to] = [2, 3].map(|node| MoveEnd { node, failures: 1 });
+    let last_move = AppMove {
+        workers: ["shop.mail".into()].into(),
+        stage: MoveStage::Done,
+        error: Some("why".into()),
+        returned: Some(Ok(())),
+        ..AppMove::new(9, from, to, 1000)
+    };
+    let mut record = AppRecord { last_move: Some(last_move), ..AppRecord::default() };
+    record.releases.record(&passed);
+    let kept = golden("app-record-4.json", &serde_json::to_vec(&record).unwrap());
+    assert_eq!(serde_json::from_slice::<AppRecord>(&kept).unwrap(), record);
+}
+
+#[test]
 fn golden_request_for_the_archives_key() {
     let responses = [Ok("0123".to_owned()), Err("why".to_owned())].map(PeerResponse::ArchiveKey);
     let exchange = (PeerRequest::ArchiveKey, responses);
@@ -626,6 +668,7 @@ fn golden_requests_of_claims() {
         number,
         is_impaired: false,
         paths: None,
+        difference: None,
     };
     let requests = [claim(None), claim(Some(77)), PeerRequest::GiveUp { node_id: 2, session: 5, app: app() }];
     let responses = [

@@ -6,6 +6,8 @@
 //! can follow it anywhere. The proxy sees requests (`http`), and closes a connection between two of them when its app is
 //! about to stop, or this runner is ([`drain`]).
 //!
+//! A machine whose release is untried refuses connections, so that probes and balancers avoid it ([`ProxyAccess`]).
+//!
 //! A standby learns of a move from its node. While that is down, it keeps forwarding to the app's previous machine.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
@@ -33,6 +35,7 @@ use ipnet::IpNet;
 use listener::ListenerGuard;
 use nix::libc::{EMFILE, ENFILE};
 use quire_node_apps::NodeSummary;
+use quire_node_apps::machine::ProxyAccess;
 use quire_node_core::faults::FaultCause;
 use quire_node_files::Files;
 use quire_node_local::faults::{self, STALL_TIME};
@@ -111,14 +114,16 @@ pub struct ProxyConfig {
     pub descriptors: usize,
     /// These check each connection to the app.
     pub guards: Arc<[ListenerGuard]>,
+    /// Whose connections are accepted.
+    pub access: watch::Receiver<ProxyAccess>,
     /// Where the responses to the clients of `--listen` are counted.
     pub responses: SharedCounts,
 }
 
 /// Listens for connections to the app.
 pub struct Forwarder {
-    /// In the order of [`Target::ports`].
-    listeners: Vec<TcpListener>,
+    /// In the order of [`Target::ports`]; `None` for one that is closed.
+    listeners: Vec<Option<TcpListener>>,
     target: Arc<Target>,
 }
 
@@ -146,6 +151,16 @@ struct Port {
     forward: Option<u16>,
     /// Signals that a connection has waited long for the app.
     is_slow: Notify,
+}
+
+impl Port {
+    fn is_open(&self, access: ProxyAccess) -> bool {
+        match (&self.app, self.forward) {
+            (None, _) => true,
+            (Some(_), None) => access != ProxyAccess::Closed,
+            (Some(_), Some(_)) => access == ProxyAccess::Open,
+        }
+    }
 }
 
 /// Where a connection towards the app leads.
@@ -176,15 +191,10 @@ impl Forwarder {
         let (mut listeners, mut ports, mut seen_as) = (Vec::new(), Vec::new(), "this machine");
         for (listen, app, forward) in first.into_iter().chain(forwards) {
             let flag = if app.is_some() && forward.is_none() { "--listen" } else { "--forward" };
-            let listener = TcpListener::bind(listen).await.with_context(|| format!("{flag} {listen}"))?;
-            keep_alive(&listener)?;
-            ports.push(Arc::new(Port {
-                bound: listener.local_addr()?,
-                app,
-                forward,
-                is_slow: Notify::new(),
-            }));
-            listeners.push(listener);
+            let listener = bind(listen).await.with_context(|| format!("{flag} {listen}"))?;
+            let port = Port { bound: listener.local_addr()?, app, forward, is_slow: Notify::new() };
+            listeners.push(port.is_open(*config.access.borrow()).then_some(listener));
+            ports.push(Arc::new(port));
         }
         for port in &ports {
             let Some(app) = &port.app else { continue };
@@ -255,7 +265,53 @@ impl Forwarder {
 }
 
 impl Target {
-    async fn serve(self: Arc<Self>, listener: TcpListener, port: Arc<Port>, open: watch::Receiver<()>) {
+    /// Serves a port whenever it is open, until the runner is about to exit.
+    async fn serve(self: Arc<Self>, first: Option<TcpListener>, port: Arc<Port>, open: watch::Receiver<()>) {
+        if let Some(listener) = first {
+            self.accept_all(listener, &port, &open).await;
+        }
+        loop {
+            tokio::select! {
+                biased;
+                () = self.drain.wait_closed() => return,
+                listener = self.reopen(&port) => self.accept_all(listener, &port, &open).await,
+            }
+        }
+    }
+
+    /// Waits until a port is to be open, and binds it.
+    async fn reopen(&self, port: &Port) -> TcpListener {
+        let mut _fault = None;
+        loop {
+            self.wait_access(|access| port.is_open(access)).await;
+            match bind(port.bound).await {
+                Ok(listener) => return listener,
+                Err(error) => {
+                    let problem = format!("the proxy can't listen at {}: {error}", port.bound);
+                    let remedy = "Stop the program that has taken that address";
+                    _fault = Some(faults::raise(FaultCause::ProxyUnreachable, &problem, remedy));
+                }
+            }
+            sleep(HOP_CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn wait_access(&self, condition: impl Fn(ProxyAccess) -> bool) -> ProxyAccess {
+        let mut access = self.config.access.clone();
+        let found = access.wait_for(|access| condition(*access)).await.map(|access| *access);
+        match found {
+            Ok(access) => access,
+            Err(_) => pending().await,
+        }
+    }
+
+    /// Accepts connections until the port is closed.
+    async fn accept_all(
+        self: &Arc<Self>,
+        listener: TcpListener,
+        port: &Arc<Port>,
+        open: &watch::Receiver<()>,
+    ) {
         // Errors are ignored, as either end may disconnect at any time.
         let spawn = |client| match self.capacity.admit(&client) {
             Some(permit) => {
@@ -265,7 +321,7 @@ impl Target {
                     drop(permit);
                 });
             }
-            None if port.forward.is_none() => _ = self.capacity.refuse(client, self.timer(&port)),
+            None if port.forward.is_none() => _ = self.capacity.refuse(client, self.timer(port)),
             None => {}
         };
         let accept = async {
@@ -291,7 +347,8 @@ impl Target {
         };
         tokio::select! {
             () = accept => {}
-            () = self.watch_hop(&port) => {}
+            () = self.watch_hop(port) => {}
+            _ = self.wait_access(|access| !port.is_open(access)) => {}
             () = self.drain.wait_closed() => {}
         }
         // Closing the listener would reset the connections that the kernel has accepted.
@@ -320,9 +377,16 @@ impl Target {
         let Some(app) = &port.app else { return Ok(()) };
         let mut timer = if caller == Caller::Client { self.timer(port) } else { ResponseTimer::default() };
         let awaits_handshake = matches!(caller, Caller::Standby | Caller::Forwarding(_));
+        let connected = async {
+            let is_decided = |access| access != ProxyAccess::Standbys;
+            if caller == Caller::Client && self.wait_access(is_decided).await == ProxyAccess::Closed {
+                return Err(reply::NO_APP);
+            }
+            self.connect(caller, endpoints, app, port.forward).await.ok_or(reply::AT_LIMIT)
+        };
         let next = tokio::select! {
             biased;
-            next = self.connect(caller, endpoints, app, port.forward) => next.ok_or(reply::AT_LIMIT),
+            next = connected => next,
             // A standby sends nothing before the app is reached, so it has left, as when the app has moved.
             _ = peek(&client), if awaits_handshake => return Ok(()),
             error = wait_failed(&client) => return Err(error),
@@ -438,6 +502,10 @@ impl Target {
 
     /// Checks that another process accepts this port's connections at the active machine's address.
     async fn check_hop(&self, address: &str, port: &Port) -> Result<(), HopError> {
+        // A machine that tries its release listens only once the app responds.
+        if *self.drain.is_moving.borrow() {
+            return Ok(());
+        }
         let sign =
             |nonce: &_| Endpoints { source: port.bound, destination: port.bound }.sign(nonce, &self.keys());
         let stream = match port.forward {
@@ -561,6 +629,12 @@ impl Target {
 pub fn proxy_header(stream: &TcpStream) -> io::Result<String> {
     let Endpoints { source, destination } = Endpoints::of(stream)?;
     Ok(Endpoints { source: destination, destination: source }.proxy_header())
+}
+
+async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(address).await?;
+    keep_alive(&listener)?;
+    Ok(listener)
 }
 
 /// Retries after a failure to accept, as when too many files are open. Returns `None` once no client waits.

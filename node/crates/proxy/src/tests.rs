@@ -73,6 +73,7 @@ fn config(app: String, mode: ClientAddress) -> ProxyConfig {
         hold_time: MOVE_TIMEOUT,
         descriptors: 1024,
         guards: Arc::new([]),
+        access: watch::channel(ProxyAccess::Open).1,
         responses: Arc::default(),
     }
 }

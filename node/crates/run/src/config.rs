@@ -11,6 +11,8 @@ use std::path::PathBuf;
 use url::{Position, Url};
 
 const SINGLE: &str = "On one node at a time";
+/// That of an image's tag. The app's record keeps many ids.
+const MAX_RELEASE_BYTES: usize = 128;
 
 /// What to run, and what to replicate.
 #[derive(Clone, Debug, Args)]
@@ -79,6 +81,14 @@ pub struct RunConfig {
     /// given several times.
     #[arg(long, value_name = "DIR", requires = "single", help_heading = SINGLE)]
     pub files: Vec<PathBuf>,
+    /// The id of the app's release, such as its image's tag. The app moves here once to try a new id, and only then does this
+    /// machine serve clients and pass /readyz?app [default: the name of the directory behind the app's link, without that move].
+    #[arg(long, env = "QUIRE_RELEASE", value_name = "ID", value_parser = parse_release, help_heading = SINGLE)]
+    pub release: Option<String>,
+    /// Run this before the app's first start with a new release, such as for a migration. It is a line for /bin/sh, or a JSON
+    /// array of a program and its arguments. It must be safe to repeat.
+    #[arg(long, value_name = "COMMAND", requires = "single", help_heading = SINGLE)]
+    pub release_command: Option<ReleaseCommand>,
     /// Run this command before the app starts on this node.
     #[arg(long, value_name = "COMMAND", requires = "single", help_heading = SINGLE)]
     pub on_active: Option<String>,
@@ -180,6 +190,33 @@ impl std::str::FromStr for HealthCheck {
     }
 }
 
+/// The value of `--release-command`: a program and its arguments.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReleaseCommand(pub Vec<String>);
+
+impl std::str::FromStr for ReleaseCommand {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<ReleaseCommand, &'static str> {
+        let (words, program) = match serde_json::from_str::<Vec<String>>(text) {
+            Ok(words) => (words.clone(), words.into_iter().next().unwrap_or_default()),
+            Err(_) => (vec!["/bin/sh".into(), "-c".into(), text.into()], text.into()),
+        };
+        if program.trim().is_empty() {
+            return Err("give a line for /bin/sh, or a list of a program and its arguments");
+        }
+        Ok(ReleaseCommand(words))
+    }
+}
+
+/// An empty id is none, as an image that was built without one has an empty variable.
+fn parse_release(id: &str) -> Result<String, String> {
+    if id.len() > MAX_RELEASE_BYTES || id.contains(char::is_control) {
+        return Err(format!("give at most {MAX_RELEASE_BYTES} bytes on one line, such as a tag or a commit"));
+    }
+    Ok(id.to_owned())
+}
+
 fn parse_app_name(name: &str) -> Result<String, &'static str> {
     let advice = "use 1 to 64 letters, digits, '_', '-' or '.', not starting with '.' or '-'";
     quire_node_util::name::check(name).map(|()| name.to_owned()).map_err(|_| advice)
@@ -224,6 +261,11 @@ impl RunConfig {
     pub(crate) fn app_addresses(&self) -> Vec<&str> {
         let targets = self.forward.iter().map(|route| route.app.as_str());
         self.app_addr.as_deref().into_iter().chain(targets).collect()
+    }
+
+    /// The id of `--release`. Workers and jobs inherit its variable, but follow their app.
+    pub(crate) fn release_id(&self) -> Option<&str> {
+        self.release.as_deref().filter(|id| !id.is_empty() && self.single.is_some())
     }
 
     /// The app's name, if a flag gives it.

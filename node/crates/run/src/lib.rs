@@ -26,7 +26,7 @@ mod unreplicated;
 mod volume;
 
 pub use cluster::report::app_startup;
-pub use config::{ClientAddress, HealthCheck, IpNet, ProxyRoute, RunConfig};
+pub use config::{ClientAddress, HealthCheck, IpNet, ProxyRoute, ReleaseCommand, RunConfig};
 pub use process::deployment::working_directory;
 pub use process::state::exit_code;
 pub use process::workers::WorkerCommand;

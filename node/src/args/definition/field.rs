@@ -46,6 +46,7 @@ const TRAITS: &[(&str, FieldTraits)] = &[
     (id!(RunConfig.single), TEXT.on_by_default()),
     (id!(RunConfig.with), TEXT.refused("add a table [workers.NAME] or [jobs.NAME] to the file of that app")),
     (id!(RunConfig.files), APP_PATH.needs(&[SINGLE])),
+    (id!(RunConfig.release_command), COMMAND.needs(&[SINGLE])),
     (id!(RunConfig.on_active), TEXT.needs(&[SINGLE])),
     (id!(RunConfig.on_standby), TEXT.needs(&[SINGLE])),
     (id!(RunConfig.listen), ADDRESS.needs(&[SINGLE, APP_ADDR])),
@@ -121,6 +122,8 @@ pub enum ValueKind {
     Text,
     /// It is never shown.
     Secret,
+    /// A line for the shell, or a JSON array of words. A file has such an array as a list.
+    Command,
     /// It may have an address of this machine.
     Address,
     /// A path from the directory in which it was written.
@@ -167,6 +170,7 @@ const TEXT: FieldTraits = FieldTraits {
     needs: &[],
 };
 const SECRET: FieldTraits = FieldTraits { kind: ValueKind::Secret, ..TEXT };
+const COMMAND: FieldTraits = FieldTraits { kind: ValueKind::Command, ..TEXT };
 const ADDRESS: FieldTraits = FieldTraits { kind: ValueKind::Address, ..TEXT };
 const PATH: FieldTraits = FieldTraits { kind: ValueKind::Path, ..TEXT };
 const INPUT_FILE: FieldTraits = FieldTraits { kind: ValueKind::InputFile, ..TEXT };

@@ -279,7 +279,7 @@ fn check_no_variables(setting: &FieldSetting, directory: &Path) -> anyhow::Resul
             ValueKind::Archive => {
                 value.to_str().map(store_url).filter(|it| !it.contains("://")).map(PathBuf::from)
             }
-            ValueKind::Text | ValueKind::Secret | ValueKind::Address => None,
+            ValueKind::Text | ValueKind::Command | ValueKind::Secret | ValueKind::Address => None,
         };
         let variable = path.as_deref().and_then(|path| path.ancestors().find(is_variable));
         ensure!(
@@ -309,6 +309,9 @@ fn key_value(item: &Item<'_>, field: &'static AppField) -> anyhow::Result<KeyVal
         }
         DeValue::Boolean(false) if field.is_switch() => return Ok(KeyValue::Off(field)),
         _ if !action.takes_values() => bail!("give true or false, without quotes"),
+        DeValue::Array(_) if field.traits.kind == ValueKind::Command => {
+            vec![serde_json::to_string(&command(item.value)?)?]
+        }
         DeValue::Array(_) if !matches!(action, ArgAction::Append) => bail!("give one value, not a list"),
         value => texts(value)?,
     };

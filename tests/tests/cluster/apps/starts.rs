@@ -1,5 +1,6 @@
 //! One rule judges each start, whether a move, a failover or a restart has caused it.
 
+mod releases;
 mod restarts;
 
 use super::deploys::under_load;
@@ -29,25 +30,35 @@ impl Site {
 
     /// Starts `web`, whose command names the link again.
     fn start_release(&mut self, node: u64) {
+        self.start_release_with(node, &[]);
+    }
+
+    fn start_release_with(&mut self, node: u64, more_flags: &[&str]) {
         let (listen, address) = (self.listen(node), format!("{}:{}", self.ip, 8000 + node));
         let flags =
             format!("--single=web --restart --db app.db --health / --listen {listen} --app-addr {address}");
         let (script, link) = (ProgramGroup("apps").source("python/web.py"), self.file(node, "current"));
         let [script, link] = [&script, &link].map(|path| path.to_str().unwrap());
         let app = ["env", "-C", link, "/usr/bin/python3", script, &node.to_string(), &address];
-        self.commands.insert(node, self.spawn_in_release(node, &Vec::from_iter(flags.split(' ')), &app));
+        let flags = Vec::from_iter(flags.split(' ').chain(more_flags.iter().copied()));
+        self.commands.insert(node, self.spawn_in_release(node, &flags, &app));
     }
 
     /// Two nodes with the release `v1` of `web`, which runs on the first.
     fn with_releases() -> Site {
-        let mut site = Site::new(2);
-        for node in [1, 2] {
+        Site::with_linked(2, &[])
+    }
+
+    /// The same with any number of nodes, and further flags.
+    fn with_linked(nodes: u64, flags: &[&str]) -> Site {
+        let mut site = Site::new(nodes);
+        for node in 1..=nodes {
             site.switch(node, "v1", &[]);
             fs::write(site.file(node, "env"), "COLOR=red").unwrap();
-            site.start_release(node);
+            site.start_release_with(node, flags);
             site.expect("ok", "", json!({ "node": "1" }));
         }
-        site.expect("ok", "", json!({ "ready": ["2"] }));
+        site.expect("ok", "", json!({ "ready": Vec::from_iter((2..=nodes).map(|node| node.to_string())) }));
         site
     }
 

@@ -28,6 +28,8 @@ pub enum AppEffect {
     Prepare,
     /// Task: catch up, under the claim of the last start.
     Resume,
+    /// Start the release command.
+    SpawnReleaseCommand,
     /// Start the app. Task: probe it.
     Spawn,
     /// Remember that this start has passed.

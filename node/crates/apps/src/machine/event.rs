@@ -4,7 +4,7 @@ use super::AppObservation;
 use crate::Ending;
 use crate::health::ProbeVerdict;
 
-/// How the app's process has ended.
+/// How the process of the app or of its release command has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AppExit {
     /// By itself, or after [`Terminate`](super::AppEffect::Terminate).
@@ -43,12 +43,17 @@ pub enum AppEvent {
     ClaimLost,
     /// The files have diverged, or the supervisor has killed a process of the app.
     Evicted,
-    /// The current task has ended, unless that is a probe.
+    /// The current task has ended, unless that is a probe, or a preparation that has succeeded.
     Finished {
         /// Whether it has succeeded.
         is_ok: bool,
     },
-    /// The app has been started.
+    /// The preparation has succeeded.
+    Prepared {
+        /// See [`PassedReleases::needs_command`](crate::release::PassedReleases::needs_command).
+        needs_command: bool,
+    },
+    /// The app or its release command has been started.
     Spawned(SpawnedApp),
     /// A probe has ended.
     Probed {
@@ -57,9 +62,11 @@ pub enum AppEvent {
         /// See [`ProbeHistory::has_errors`](crate::health::ProbeHistory::has_errors).
         has_errors: bool,
     },
-    /// The app has run for as long as [`next_deadline`](super::AppMachine::next_deadline) says.
+    /// The start has lasted as long as [`next_deadline`](super::AppMachine::next_deadline) says.
     DeadlinePassed,
-    /// The app and its orphans have exited.
+    /// The release command has exited with 0 by itself, and its orphans have ended.
+    ReleaseCommandPassed,
+    /// The process and its orphans have exited in any other way.
     Exited(AppExit),
     /// The runner has to end.
     Stop(Ending),

@@ -7,9 +7,13 @@
 //! **That the app serves** depends on time, so those scenarios let timers, which take seconds, expire only when no message or
 //! task is pending. A world in which the app doesn't serve ends in one of three ways, and each has its check: it comes to
 //! rest, the app keeps moving, or it keeps crashing on one node.
+//!
+//! **Releases** are `old` and `new`. A deploy switches all links and moves the app; a platform replaces the machines one by one
+//! (`releases.rs`).
 
 mod actions;
 mod defect;
+mod releases;
 mod scenarios;
 
 use super::{
@@ -17,9 +21,9 @@ use super::{
     SpawnedApp, StartOutcome,
 };
 use crate::health::ProbeVerdict;
-use crate::record::{AppMove, MoveEnd, MoveStage};
-use crate::release::{ReleaseHistory, StartOrigin};
-use crate::{CRASH_LOOP_FAILURES, Ending, RunReport, Whereabouts};
+use crate::record::{AppMove, MoveEnd, MoveStage, MoveTimes, WORKER_UPTIME};
+use crate::release::{PassedReleases, ReleaseHistory, StartOrigin};
+use crate::{CRASH_LOOP_FAILURES, Ending, Whereabouts};
 use actions::{Action, FAULTS, LONG_TIMERS, PROMPT, TIMERS};
 use defect::Defect;
 use stateright::{Checker, HasDiscoveries, Model, Property};
@@ -56,6 +60,16 @@ enum Safeguard {
     WarmUpTimeout,
     /// The machine is told that the app has served before.
     HasServed,
+    /// An untried release runs its release command first.
+    ReleaseCommand,
+    /// A move waits for the workers.
+    Workers,
+    /// A standby's probe depends on its release.
+    ReleaseProbe,
+    /// A runner asks for only one trial.
+    SingleTrial,
+    /// A failover prefers the release that has run last.
+    Rank,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -75,9 +89,15 @@ struct Host {
     claim: Claim,
     task: Option<AppEffect>,
     is_running: bool,
+    /// Whether the machine has yet to be told of that process.
+    is_unannounced: bool,
     /// Whether the app has got SIGKILL, so that only its exit remains to be noticed.
     is_killed: bool,
-    /// Whether the app runs the new release.
+    /// Whether the machine has the new release.
+    is_deployed: bool,
+    /// Whether the platform has stopped its runner, and will start one with the new release.
+    is_replaced: bool,
+    /// Whether the process is of the new release.
     is_new: bool,
     /// Whether the files are taken over, so that sidecars may run.
     has_files: bool,
@@ -97,12 +117,16 @@ struct Host {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
     hosts: [Host; NODES],
-    /// Whether the new release is deployed, which happens on all hosts at once.
-    is_deployed: bool,
     /// Whether a start has passed. That matters only to timed scenarios.
     has_served: bool,
-    /// Whether it has been started on any host, and so has migrated the database.
+    /// Whether the new release has migrated the database: by its release command, or else at its start.
     is_migrated: bool,
+    /// Whether all of it has worked on some host.
+    has_new_worked: bool,
+    /// Stays empty unless the scenario has a flag that depends on it.
+    passed: PassedReleases,
+    /// How many moves the runners have asked for.
+    trials: u8,
     releases: [ReleaseHistory<bool>; NODES],
     last_move: Option<AppMove>,
     last_holder: usize,
@@ -184,16 +208,16 @@ impl World {
                     self.require(host.has_address && !host.is_running, "hooks alternate");
                     host.has_fresh_hook = false;
                 }
-                AppEffect::Spawn => {
+                AppEffect::Spawn | AppEffect::SpawnReleaseCommand => {
                     self.require(
                         has_claim && host.has_address && !host.is_running,
                         "a start needs the claim",
                     );
                     self.require(host.has_fresh_hook, "hooks run around each start");
-                    (host.is_running, host.has_files, host.has_fresh_hook) = (true, true, false);
-                    host.is_new = self.releases[n].pinned().map_or(self.is_deployed, |pinned| pinned.earlier);
+                    host.is_new = self.has_new_release(n);
+                    (host.is_running, host.is_unannounced, host.has_files) = (true, true, true);
+                    host.has_fresh_hook = effect == AppEffect::SpawnReleaseCommand;
                     self.releases[n].record_start(host.is_new);
-                    self.is_migrated |= host.is_new;
                 }
                 AppEffect::Prepare => self.require(!host.has_files, "files are taken over once"),
                 AppEffect::Resume => self.require(has_claim && host.has_files, "a restart keeps the files"),
@@ -239,23 +263,6 @@ impl World {
         let machine = self.hosts[holder].machine;
         (machine.phase() == AppPhase::Healthy && self.releases[holder].pinned().is_none()).then_some(machine)
     }
-
-    fn advance_move(&mut self, n: usize, elapsed: Duration) -> Option<()> {
-        let host = self.hosts[self.target().filter(|target| *target == n)?];
-        let (phase, failures) = (Some(host.machine.phase()), host.has_failed_since_move.into());
-        let start_error = (host.machine.verdict() == Some(ProbeVerdict::Broken)).then(String::new);
-        let run = RunReport { phase, failures, start_error, ..RunReport::default() };
-        let next = self.last_move.as_ref()?.advance(Some(&run), elapsed)?;
-        if next.stage == MoveStage::Done && next.error.is_none() {
-            self.require(host.is_running, "a successful move has started the app");
-        }
-        self.last_move = Some(AppMove { error: next.error.as_ref().map(|_| String::new()), ..next });
-        self.last_move.take_if(|last| last.stage == MoveStage::Done);
-        if self.last_move.is_none() {
-            self.hosts.iter_mut().for_each(|host| host.has_failed_since_move = false);
-        }
-        Some(())
-    }
 }
 
 impl Scenario {
@@ -275,8 +282,11 @@ impl Scenario {
 
     /// Whether a node could serve the app. One that a fault has struck may rightly be avoided.
     fn can_serve(&self, world: &World, n: usize) -> bool {
-        if world.is_deployed {
-            return self.new_defects[n].lets_app_serve() || self.outdated.is_none();
+        if world.hosts[n].is_deployed {
+            // A further fault may have killed the runner that remembered the old release.
+            let can_return = world.releases[n].pinned().is_some() || world.faults == 1;
+            let has_old = !self.policy.has_release_id && can_return && self.outdated.is_none();
+            return self.new_defects[n].lets_app_serve() || has_old;
         }
         match self.defects[n] {
             Defect::None => world.hosts[n].failures == 0,
@@ -294,6 +304,7 @@ impl Scenario {
             !is_healthy || self.defect(world, n) != Defect::AddressTaken,
             "only the app itself passes",
         );
+        self.check_releases(before, world, n);
         if !self.is_timed {
             return;
         }
@@ -346,14 +357,15 @@ impl Scenario {
         if world.has_served && !serves && count(is_reported) == 0 {
             return Some("an outage is reported");
         }
-        None
+        self.violation_of_update(world)
     }
 
     /// Starts a runner in place of the one that has ended.
     fn restart(&self, world: &mut World, n: usize) {
-        let Host { has_marker, has_address, warms_up, .. } = world.hosts[n];
+        let Host { has_marker, has_address, warms_up, is_deployed, is_replaced, .. } = world.hosts[n];
+        let is_deployed = is_deployed || is_replaced;
         let (machine, effects) = AppMachine::start(self.policy, has_marker && self.has(Safeguard::Marker));
-        world.hosts[n] = Host { has_marker, has_address, warms_up, ..Scenario::host(machine) };
+        world.hosts[n] = Host { has_marker, has_address, warms_up, is_deployed, ..Scenario::host(machine) };
         world.releases[n] = ReleaseHistory::new(world.releases[n].pinned().cloned());
         world.perform(n, effects);
     }
@@ -364,6 +376,9 @@ impl Scenario {
             claim: Claim::None,
             task: None,
             is_running: false,
+            is_unannounced: false,
+            is_deployed: false,
+            is_replaced: false,
             is_killed: false,
             is_new: false,
             has_files: false,
@@ -379,7 +394,7 @@ impl Scenario {
 
     /// Whether a node has nothing to do, unless a fault occurs.
     fn is_at_rest(&self, world: &World, n: usize) -> bool {
-        let mut actions = PROMPT.iter().chain(&TIMERS).chain(&LONG_TIMERS);
+        let mut actions = PROMPT.iter().chain(&TIMERS).chain(&LONG_TIMERS).chain([&Action::Replace]);
         actions.all(|action| self.apply(world, n, *action).is_none())
     }
 
@@ -403,9 +418,11 @@ impl Model for Scenario {
         let hosts = [Host { warms_up: self.has_warmed_up.then_some(false), ..host }; NODES];
         let mut world = World {
             hosts,
-            is_deployed: false,
             has_served: false,
             is_migrated: false,
+            has_new_worked: false,
+            passed: PassedReleases::default(),
+            trials: 0,
             releases: Default::default(),
             last_move: None,
             last_holder: 0,
@@ -431,6 +448,7 @@ impl Model for Scenario {
                 break;
             }
         }
+        actions.extend(self.possible(world, &[Action::Replace]));
         if world.faults < self.max_faults {
             actions.extend(self.possible(world, self.faults));
         }

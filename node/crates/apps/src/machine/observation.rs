@@ -34,13 +34,20 @@ pub struct AppObservation {
     pub has_passed_elsewhere: bool,
     /// Whether it has first responded with errors.
     pub had_errors_elsewhere: bool,
+    /// See [`AppRecord::has_passed_release`](crate::record::AppRecord::has_passed_release).
+    pub has_passed_release: bool,
     /// How many deploys the runner has seen.
     pub deploys: u64,
 }
 
 impl AppObservation {
     /// Interprets a response of the leader.
-    pub fn new(placement: &Placement, is_vacant: bool, deploys: u64) -> AppObservation {
+    pub fn new(
+        placement: &Placement,
+        is_vacant: bool,
+        has_passed_release: bool,
+        deploys: u64,
+    ) -> AppObservation {
         AppObservation {
             holder: placement.holder,
             is_vacant,
@@ -49,6 +56,7 @@ impl AppObservation {
             has_ready_standby: placement.has_ready_standby,
             has_passed_elsewhere: placement.passed.is_some(),
             had_errors_elsewhere: placement.passed.as_ref().is_some_and(|passed| passed.had_errors),
+            has_passed_release,
             deploys,
         }
     }

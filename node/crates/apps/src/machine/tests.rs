@@ -4,9 +4,10 @@ use super::*;
 fn after(policy: RunPolicy, events: &[AppEvent]) -> (AppMachine, Vec<AppEffect>) {
     let mut machine = AppMachine::start(policy, false).0;
     machine.step(AppEvent::Granted);
-    while machine.phase() != AppPhase::Starting {
+    if policy.single {
         machine.step(AppEvent::Finished { is_ok: true });
     }
+    machine.step(AppEvent::Prepared { needs_command: false });
     machine.step(AppEvent::Spawned(SpawnedApp::default()));
     machine.step(probed(ProbeVerdict::Passed));
     let effects = events.iter().flat_map(|event| machine.step(*event)).collect();
@@ -25,7 +26,12 @@ fn exit_0(is_server: bool) -> AppEvent {
 #[test]
 fn a_server_that_exits_with_0_is_missed() {
     let ending = |has_health, is_server| {
-        after(RunPolicy { single: true, restarts: true, has_health }, &[exit_0(is_server)]).0.ending()
+        after(
+            RunPolicy { single: true, restarts: true, has_health, ..RunPolicy::default() },
+            &[exit_0(is_server)],
+        )
+        .0
+        .ending()
     };
     assert_eq!(ending(false, false), Some(Ending::Retired));
     assert_eq!(ending(false, true), Some(Ending::Stopped));
@@ -37,7 +43,7 @@ fn a_server_that_exits_with_0_is_missed() {
 fn an_unresponsive_app_moves_if_it_can_and_is_restarted_otherwise() {
     let is_restarted = |single, has_standby| {
         let observed = AppEvent::Observed(AppObservation { has_standby, ..AppObservation::default() });
-        let policy = RunPolicy { single, restarts: single, has_health: true };
+        let policy = RunPolicy { single, restarts: single, has_health: true, ..RunPolicy::default() };
         let events =
             [observed, probed(ProbeVerdict::Unresponsive), exit_0(true), AppEvent::Finished { is_ok: true }];
         after(policy, &events).1.contains(&AppEffect::AwaitRestart)
@@ -50,7 +56,7 @@ fn an_unresponsive_app_moves_if_it_can_and_is_restarted_otherwise() {
 
 #[test]
 fn a_failure_of_on_active_outlasts_on_standby_but_not_the_round() {
-    let policy = RunPolicy { single: true, restarts: false, has_health: false };
+    let policy = RunPolicy { single: true, restarts: false, has_health: false, ..RunPolicy::default() };
     let has_failed_hook = |on_active, on_standby| {
         let mut machine = AppMachine::start(policy, false).0;
         machine.step(AppEvent::Granted);
@@ -68,7 +74,7 @@ fn a_failure_of_on_active_outlasts_on_standby_but_not_the_round() {
 
 #[test]
 fn a_restart_beside_a_worker_stores_its_files_if_on_active_fails() {
-    let policy = RunPolicy { single: true, restarts: true, has_health: false };
+    let policy = RunPolicy { single: true, restarts: true, has_health: false, ..RunPolicy::default() };
     let exit = AppExit::Ended { is_success: false, recent_failures: 0, is_server: true, has_sidecars: true };
     let [ok, failed] = [true, false].map(|is_ok| AppEvent::Finished { is_ok });
     let effects = after(policy, &[AppEvent::Exited(exit), ok, ok, failed, ok, ok]).1;
@@ -85,4 +91,21 @@ fn a_restart_beside_a_worker_stores_its_files_if_on_active_fails() {
         AppEffect::AwaitOffer,
     ];
     assert_eq!(effects, expected);
+}
+
+#[test]
+fn a_slow_release_command_counts_towards_the_apps_deadlines() {
+    let policy = RunPolicy { single: true, has_release_command: true, ..RunPolicy::default() };
+    let mut machine = AppMachine::start(policy, false).0;
+    let spawned = AppEvent::Spawned(SpawnedApp { has_served: true, ..SpawnedApp::default() });
+    let prepared = AppEvent::Prepared { needs_command: true };
+    for event in [AppEvent::Granted, AppEvent::Finished { is_ok: true }, prepared, spawned] {
+        machine.step(event);
+    }
+    assert!(!machine.admits_requests() && !machine.is_overdue());
+    machine.step(AppEvent::DeadlinePassed);
+    assert!(machine.is_overdue());
+    assert_eq!(machine.step(AppEvent::ReleaseCommandPassed), [AppEffect::Spawn]);
+    machine.step(spawned);
+    assert!(machine.is_overdue());
 }

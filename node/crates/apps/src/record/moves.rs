@@ -1,12 +1,21 @@
-//! The stages of a move.
+//! The stages of a move, and what ends each.
+//!
+//! A move succeeds once the app has passed its start on the new node, and its workers have then run there for
+//! [`WORKER_UPTIME`]. The app serves meanwhile. A worker counts if it was sound on the old node, and has a runner on the new one:
+//! so neither a worker that was broken before nor one that the release has removed blocks a deploy.
 
 use crate::release::StartOrigin;
-use crate::{AppPhase, RunReport};
+use crate::{AppPhase, Ending, ExitRecord, NodeApps, RunReport, elapsed};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The least time that an app gets to return after a failed move.
 const MIN_RETURN_TIMEOUT: Duration = Duration::from_secs(60);
+/// A worker has no health check, so it counts as started after this long. A large framework takes seconds to load.
+pub const WORKER_UPTIME: Duration = Duration::from_secs(10);
+/// How much longer than the app the workers may take. One may still be in its restart backoff.
+const WORKER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A move of an app. Until it is done, only [`AppMove::target`] gets the claim.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -22,10 +31,16 @@ pub struct AppMove {
     /// Whether it also goes back if the app responds with errors. A leader of 0.4.0 ignores this key.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fails_fast: bool,
+    /// The workers that were sound before. A leader up to 0.6.0 drops this key.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub workers: BTreeSet<String>,
     /// How far the move is.
     pub stage: MoveStage,
     /// Why it has failed.
     pub error: Option<String>,
+    /// Whether the app has then passed its start on the old node, or why not. A leader up to 0.6.0 doesn't say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub returned: Option<Result<(), String>>,
 }
 
 /// A node of a move.
@@ -50,7 +65,89 @@ pub enum MoveStage {
     Done,
 }
 
+/// Who has asked for a move.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MoveKind {
+    /// A runner with an untried release. Its move cancels no other one.
+    Trial,
+    /// The removal of the app's node. The app must leave even if a worker then fails.
+    Removal,
+    /// `quire app move`.
+    #[default]
+    #[serde(other)]
+    Manual,
+}
+
+impl MoveKind {
+    /// Whether this is the default.
+    pub fn is_manual(&self) -> bool {
+        *self == MoveKind::Manual
+    }
+}
+
+/// How long the leader has watched a stage of a move.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MoveTimes {
+    /// Since it began.
+    pub elapsed: Duration,
+    /// Since [`AppMove::is_running`] was last false.
+    pub uptime: Duration,
+}
+
+/// The runners that one node has for a `--single` app.
+#[derive(Clone, Debug, Default)]
+pub struct AppRunners {
+    /// The app's own; the active one if there are several.
+    pub primary: RunReport,
+    /// Those of its workers, including any that have failed and departed.
+    pub workers: Vec<RunReport>,
+    /// See [`NodeApps::time`].
+    pub time: u64,
+}
+
+impl AppRunners {
+    /// `None` if the app has no runner there that reports.
+    pub fn find(node: &NodeApps, app: &str) -> Option<AppRunners> {
+        let primaries = node.runs.iter().filter(|run| run.single && run.app == app && !run.is_silent);
+        let primary = primaries.max_by_key(|run| run.since)?.clone();
+        let failed = node.departed.iter().filter(|run| run.ending == Some(Ending::Failed));
+        let is_worker = |run: &&RunReport| run.is_service && run.with.as_deref() == Some(app);
+        let mut workers = Vec::from_iter(node.runs.iter().chain(failed).filter(is_worker).cloned());
+        // A runner of 0.4.0 or earlier reports no paths, and admits no worker.
+        if primary.paths.is_none() {
+            workers.clear();
+        }
+        Some(AppRunners { primary, workers, time: node.time })
+    }
+
+    /// The names of the workers that aren't known to fail. One may still be waiting for an app that has just started.
+    pub fn sound_workers(&self) -> BTreeSet<String> {
+        let mut names = BTreeSet::from_iter(self.workers.iter().map(|worker| worker.app.clone()));
+        for worker in &self.workers {
+            let has_recovered = worker.since.is_some_and(|since| elapsed(since, self.time) >= WORKER_UPTIME);
+            if self.failure_of(worker).is_some() && !has_recovered {
+                names.remove(&worker.app);
+            }
+        }
+        names
+    }
+
+    /// A worker's last failure beside the running app, or that of its runner.
+    fn failure_of<'a>(&self, worker: &'a RunReport) -> Option<&'a ExitRecord> {
+        let exit = worker.exits.iter().find(|exit| exit.failed)?;
+        let is_current = self.primary.since.is_none_or(|since| exit.time >= since);
+        (is_current || worker.ending.is_some()).then_some(exit)
+    }
+}
+
 impl AppMove {
+    /// A move in its first stage, with the default timeout's rules and without workers.
+    pub fn new(id: u64, from: MoveEnd, to: MoveEnd, timeout_ms: u64) -> AppMove {
+        let (workers, stage) = (BTreeSet::new(), MoveStage::Out);
+        AppMove { id, from, to, timeout_ms, fails_fast: true, workers, stage, error: None, returned: None }
+    }
+
     /// Where the app goes in the current stage.
     pub fn target(&self) -> Option<MoveEnd> {
         match self.stage {
@@ -70,28 +167,133 @@ impl AppMove {
         }
     }
 
-    /// The next stage, if the current one is over after this time. `run` is the target's runner, or `None` if that is
-    /// gone.
-    pub fn advance(&self, run: Option<&RunReport>, elapsed: Duration) -> Option<AppMove> {
-        let (target, is_out) = (self.target()?, self.stage == MoveStage::Out);
-        let timeout = Duration::from_millis(self.timeout_ms);
-        let timeout = if is_out { timeout } else { timeout.max(MIN_RETURN_TIMEOUT) };
-        let error = match run {
-            None => Some("its `quire run` has stopped or doesn't respond".to_owned()),
-            Some(run) if run.failures != target.failures => {
-                let exit = run.exits.iter().find(|exit| exit.failed);
-                Some(exit.map_or("its `quire run` was restarted".into(), |exit| exit.reason.clone()))
-            }
-            Some(run) if run.phase == Some(AppPhase::Healthy) => None,
-            Some(RunReport { start_error: Some(why), .. }) if self.fails_fast => {
-                Some(format!("it fails its health check: {why}"))
-            }
-            Some(_) if elapsed >= timeout => Some(format!("it wasn't healthy within {timeout:?}")),
-            Some(_) => return None,
+    /// Whether the app has passed its start on the target, and all workers that count are running there.
+    pub fn is_running(&self, target: &AppRunners) -> bool {
+        target.primary.phase == Some(AppPhase::Healthy) && self.waiting_worker(target).is_none()
+    }
+
+    /// The next stage, if the current one is over. `target` is `None` if the target's runner is gone.
+    pub fn advance(&self, target: Option<&AppRunners>, times: MoveTimes) -> Option<AppMove> {
+        let result = match target {
+            Some(target) => self.judge(target, times)?,
+            None => Err("its `quire run` has stopped or doesn't respond".to_owned()),
         };
-        Some(match error {
-            Some(_) if is_out => AppMove { stage: MoveStage::Back, error, ..self.clone() },
-            _ => AppMove { stage: MoveStage::Done, ..self.clone() },
+        Some(match (self.stage, result) {
+            (MoveStage::Out, Ok(())) => AppMove { stage: MoveStage::Done, ..self.clone() },
+            (MoveStage::Out, Err(why)) => {
+                AppMove { stage: MoveStage::Back, error: Some(why), ..self.clone() }
+            }
+            (MoveStage::Back, result) => {
+                AppMove { stage: MoveStage::Done, returned: Some(result), ..self.clone() }
+            }
+            (MoveStage::Done, _) => return None,
         })
+    }
+
+    /// Whether the start on the target has passed or failed, once that is decided.
+    fn judge(&self, target: &AppRunners, times: MoveTimes) -> Option<Result<(), String>> {
+        let (run, mut timeout) = (&target.primary, Duration::from_millis(self.timeout_ms));
+        if self.stage == MoveStage::Back {
+            timeout = timeout.max(MIN_RETURN_TIMEOUT);
+        }
+        if run.failures != self.target()?.failures {
+            let exit = run.exits.iter().find(|exit| exit.failed);
+            return Some(
+                Err(exit.map_or("its `quire run` was restarted".into(), |exit| exit.reason.clone())),
+            );
+        }
+        if run.phase == Some(AppPhase::Healthy) {
+            return self.judge_workers(target, times, timeout.saturating_add(WORKER_TIMEOUT));
+        }
+        if let Some(why) = run.start_error.as_ref().filter(|_| self.fails_fast) {
+            return Some(Err(format!("it fails its health check: {why}")));
+        }
+        if times.elapsed < timeout {
+            return None;
+        }
+        Some(Err(match run.phase {
+            Some(AppPhase::Releasing) => format!("its release command hasn't ended within {timeout:?}"),
+            _ => format!("it wasn't healthy within {timeout:?}"),
+        }))
+    }
+
+    fn judge_workers(
+        &self,
+        target: &AppRunners,
+        times: MoveTimes,
+        timeout: Duration,
+    ) -> Option<Result<(), String>> {
+        // An app that has returned has nowhere else to go.
+        if self.workers.is_empty() || self.stage == MoveStage::Back {
+            return Some(Ok(()));
+        }
+        for worker in self.workers_on(target) {
+            if let Some(exit) = target.failure_of(worker) {
+                return Some(Err(format!("its worker {} has failed ({})", worker.app, exit.reason)));
+            }
+        }
+        match self.waiting_worker(target) {
+            None => (times.uptime >= WORKER_UPTIME).then_some(Ok(())),
+            Some(worker) => {
+                (times.elapsed >= timeout).then(|| Err(format!("its worker {} hasn't started", worker.app)))
+            }
+        }
+    }
+
+    fn workers_on<'a>(&self, target: &'a AppRunners) -> impl Iterator<Item = &'a RunReport> {
+        target.workers.iter().filter(|worker| self.workers.contains(&worker.app))
+    }
+
+    fn waiting_worker<'a>(&self, target: &'a AppRunners) -> Option<&'a RunReport> {
+        self.workers_on(target).find(|worker| worker.since.is_none() || worker.is_silent)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const APP_SINCE: u64 = 50_000;
+
+    fn worker(name: &str, since: Option<u64>, failed_at: Option<u64>) -> RunReport {
+        let exits = Vec::from_iter(failed_at.map(|time| ExitRecord::failure(time, "exit status: 1".into())));
+        RunReport { app: name.into(), since, exits, ..RunReport::default() }
+    }
+
+    fn runners(workers: Vec<RunReport>) -> AppRunners {
+        let primary =
+            RunReport { phase: Some(AppPhase::Healthy), since: Some(APP_SINCE), ..RunReport::default() };
+        AppRunners { primary, workers, time: 100_000 }
+    }
+
+    #[test]
+    fn only_workers_that_fail_beside_the_running_app_are_unsound() {
+        let source = runners(vec![
+            worker("running", Some(60_000), None),
+            worker("waiting", None, Some(APP_SINCE - 1)),
+            worker("recovered", Some(70_000), Some(69_000)),
+            worker("looping", Some(99_000), Some(98_000)),
+            worker("twins", Some(60_000), None),
+            worker("twins", None, Some(98_000)),
+        ]);
+        assert_eq!(Vec::from_iter(source.sound_workers()), ["recovered", "running", "waiting"]);
+    }
+
+    #[test]
+    fn a_move_waits_for_the_workers_that_were_sound() {
+        let [from, to] = [1, 2].map(|node| MoveEnd { node, failures: 0 });
+        let current = AppMove { workers: ["mail".into()].into(), ..AppMove::new(1, from, to, 5000) };
+        let after = |worker, elapsed, uptime| {
+            let [elapsed, uptime] = [elapsed, uptime].map(Duration::from_secs);
+            let next = current.advance(Some(&runners(vec![worker])), MoveTimes { elapsed, uptime })?;
+            Some(next.error.unwrap_or_else(|| "done".into()))
+        };
+        assert_eq!(after(worker("mail", Some(60_000), None), 13, 9), None);
+        assert_eq!(after(worker("mail", Some(60_000), Some(APP_SINCE - 1)), 14, 10).unwrap(), "done");
+        assert_eq!(after(worker("other", None, Some(60_000)), 14, 10).unwrap(), "done");
+        let failed = after(worker("mail", Some(61_000), Some(60_000)), 4, 1);
+        assert_eq!(failed.unwrap(), "its worker mail has failed (exit status: 1)");
+        assert_eq!(after(worker("mail", None, None), 34, 0), None);
+        assert_eq!(after(worker("mail", None, None), 35, 0).unwrap(), "its worker mail hasn't started");
     }
 }

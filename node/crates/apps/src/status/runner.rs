@@ -1,8 +1,10 @@
 //! What one runner contributes to its app's status.
 
 use super::{AppFault, OnNode};
+use crate::release::ReleaseTrial;
 use crate::{Ending, ExitRecord, FilesReport, NodeApps, RunReport, released};
 use quire_node_core::faults::{FaultCause, Severity};
+use quire_node_util::escape::quoted;
 
 /// A runner, connected or departed, with its node.
 #[derive(Clone, Copy)]
@@ -89,9 +91,27 @@ impl ReportedRunner<'_> {
                 let hook = hook_error.iter().map(|why| AppFault::of_runner(FaultCause::HookFailed, why));
                 let health =
                     health_error.iter().map(|why| AppFault::of_runner(FaultCause::AppUnhealthy, why));
-                hook.chain(health).collect()
+                hook.chain(health).chain(self.untried_release()).collect()
             }
         }
+    }
+
+    /// The fault of a standby whose proxy is closed. A failed start is reported as such.
+    fn untried_release(&self) -> Option<AppFault> {
+        let RunReport { app, release, trial, has_failed_to_start, .. } = self.report;
+        if self.is_running() || *has_failed_to_start {
+            return None;
+        }
+        let remedy = match (*trial)? {
+            ReleaseTrial::Passed => return None,
+            ReleaseTrial::Due => {
+                "It tries that release once it is ready, and no other start is trying one".into()
+            }
+            ReleaseTrial::Begun => format!("Try it with `quire app move {} --to {}`", quoted(app), self.id),
+        };
+        let problem = format!("it serves no clients until release {} has passed a start", release.as_ref()?);
+        let cause = FaultCause::ReleaseUntried;
+        Some(AppFault { cause, level: cause.severity(), problem, remedy: Some(remedy) })
     }
 
     /// The fault of a runner that has failed.

@@ -92,7 +92,8 @@ fn state_of_active(active: &ReportedRunner<'_>, runners: &[ReportedRunner<'_>]) 
     if active.report.health_error.is_some() {
         return AppState::Unhealthy;
     }
-    if active.report.has_health && active.report.phase == Some(AppPhase::Starting) {
+    let phase = active.report.phase;
+    if phase == Some(AppPhase::Releasing) || active.report.has_health && phase == Some(AppPhase::Starting) {
         return AppState::Starting;
     }
     AppState::Running
@@ -120,5 +121,5 @@ fn has_recovered(active: &ReportedRunner<'_>, runners: &[ReportedRunner<'_>]) ->
     // A pass ends a series of failed starts, but not one of crashes that have each followed a pass.
     let crashes =
         failure_streak(runners).into_iter().filter(|exit| exit.cause != ExitCause::FailedStart).count();
-    active.report.phase.is_some_and(|phase| phase != AppPhase::Starting) && crashes < CRASH_LOOP_FAILURES
+    active.report.phase.is_some_and(|phase| !phase.is_starting()) && crashes < CRASH_LOOP_FAILURES
 }

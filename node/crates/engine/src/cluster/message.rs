@@ -9,7 +9,8 @@ use crate::node::time_series::Counters;
 use bytes::Bytes;
 use quire_node_apps::data::{FileCounts, PathNames};
 use quire_node_apps::output::{OutputQuery, OutputTail};
-use quire_node_apps::record::{AppDeclaration, OwnListeners};
+use quire_node_apps::record::{AppDeclaration, MoveKind, OwnListeners};
+use quire_node_apps::release::{ReleaseDifference, ReleaseId};
 use quire_node_apps::revert::RevertStep;
 use quire_node_apps::{NodeApps, Placement};
 use quire_node_archive::url::is_encrypted;
@@ -148,6 +149,9 @@ pub enum PeerRequest {
         /// The paths of the command that requests a new claim. Versions up to 0.4.0 lack this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         paths: Option<PathNames>,
+        /// How that command differs from the last start that has passed. Versions up to 0.6.0 lack this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        difference: Option<ReleaseDifference>,
     },
     /// Releases an app's claim. For the leader; returns a dummy index.
     GiveUp {
@@ -247,6 +251,8 @@ pub enum AppRequest {
     Started(PathNames),
     /// Records where the app listens itself on the sender, which has the claim; returns the index to wait for.
     Listens(OwnListeners),
+    /// Records that a start has passed on the sender, which has the claim; returns the index to wait for.
+    Passed(ReleaseId),
     /// Records how many files the sender has in unreplicated directories; returns the index to wait for.
     HasFiles(FileCounts),
     /// Returns [`PeerResponse::Placement`].
@@ -267,6 +273,9 @@ pub enum AppRequest {
         /// Whether the move goes back if the app responds with errors. A leader of 0.4.0 ignores this key.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         fails_fast: bool,
+        /// Who asks. A leader up to 0.6.0 ignores this key.
+        #[serde(default, skip_serializing_if = "MoveKind::is_manual")]
+        kind: MoveKind,
     },
     /// Deletes the record; returns the index to wait for.
     Remove,
@@ -443,6 +452,7 @@ impl PeerRequest {
     fn fallback(&self) -> Option<PeerRequest> {
         let mut older = self.clone();
         match &mut older {
+            PeerRequest::Claim { difference: difference @ Some(_), .. } => *difference = None,
             PeerRequest::Claim { paths: paths @ Some(_), .. } => *paths = None,
             PeerRequest::Claim { is_impaired: is_impaired @ true, .. } => *is_impaired = false,
             _ => return None,
@@ -453,6 +463,8 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
+            PeerRequest::App { request: AppRequest::Passed(_), .. }
+            | PeerRequest::Claim { difference: Some(_), .. } => 9,
             PeerRequest::App { request: AppRequest::HasFiles(_) | AppRequest::Output(_), .. } => 9,
             PeerRequest::App { request: AppRequest::Listens(_), .. } | PeerRequest::ArchiveKey => 8,
             // An earlier leader would store the setting without checking the members' keys.

@@ -18,6 +18,7 @@ use crate::node::Node;
 use crate::runtime::clock;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use quire_node_apps::claim::StandbyRank;
 use quire_node_core::command::{Command, DbId};
 use quire_node_core::leadership::Rank;
 use quire_node_core::lease::Who;
@@ -147,9 +148,9 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
                 false => Err(PeerResponse::Unavailable(format!("entry {index} is not archived yet"))),
             };
         }
-        PeerRequest::Claim { node_id, session, app, address, number, is_impaired, paths } => {
-            let who = Who { node: node_id, session };
-            return claims::serve(node, who, &app, &address, number, is_impaired, paths).await;
+        PeerRequest::Claim { node_id, session, app, address, number, is_impaired, paths, difference } => {
+            let (who, rank) = (Who { node: node_id, session }, StandbyRank { is_impaired, difference });
+            return claims::serve(node, who, &app, &address, number, rank, paths).await;
         }
         PeerRequest::GiveUp { node_id, session, app } => {
             let term = node.leadership().leading()?;

@@ -44,6 +44,7 @@ async fn serve_requests(node: &Arc<Node>, heartbeat: &AppHeartbeat, response: &m
         if primary.phase == Some(AppPhase::Preparing) {
             response.origin =
                 Some(record.last_move.map_or(StartOrigin::Other, |last| last.origin_on(node.id())));
+            response.releases = record.releases;
         }
     }
     if heartbeat.locates {

@@ -1,7 +1,7 @@
 //! The connection on which `quire run` reports its app, and gets a summary of the node ([`quire_node_apps`]).
 
 use super::session::{Session, SessionError};
-use crate::cluster::apps::{self, evacuation};
+use crate::cluster::apps::{self, evacuation, moves};
 use crate::cluster::{pair, report, voters};
 use crate::node::Node;
 use quire_node_apps::{AppStartup, ExitCause, NeighborApp, NodeSummary, RunReport, Whereabouts};
@@ -95,7 +95,12 @@ async fn respond(node: &Arc<Node>, session: SessionId, mut report: RunReport) ->
         let cause = if node.claims.is_evacuating() { ExitCause::NodeStopping } else { ExitCause::DiskFull };
         (placement.target, placement.evacuation) = (Whereabouts::Elsewhere, Some(cause));
     }
-    NodeSummary { lacks_leader, placement, ..summary(node) }
+    if placement.as_ref().is_some_and(|placement| placement.holder == Whereabouts::Elsewhere) {
+        moves::request_trial(node, &report).await;
+    }
+    let has_passed_release =
+        Some(node.app_record(&report.app).unwrap_or_default().has_passed_release(&report));
+    NodeSummary { lacks_leader, placement, has_passed_release, ..summary(node) }
 }
 
 /// See [`NodeSummary::witness`].
@@ -167,6 +172,7 @@ fn summary(node: &Node) -> NodeSummary {
         forwarding_keys: node.forwarding_keys(),
         names: status.peers.keys().take(MAX_NAMES).map(|id| (*id, node.label(*id))).collect(),
         neighbors: neighbors(node),
+        has_passed_release: Some(false),
         ..NodeSummary::default()
     }
 }

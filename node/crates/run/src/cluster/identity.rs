@@ -89,6 +89,7 @@ pub(crate) fn describe(args: &RunConfig) -> RunReport {
         data,
         directories: directories.map(|path| path.to_string_lossy().into_owned()).take(MAX_LISTED).collect(),
         has_health,
+        release: args.release_id().map(str::to_owned),
         definition: args.definition.clone(),
         ..RunReport::default()
     }

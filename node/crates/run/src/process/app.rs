@@ -22,8 +22,9 @@ use anyhow::Context as _;
 use quire_node_apps::data::DataKind;
 use quire_node_apps::health::PROBE_INTERVAL;
 use quire_node_apps::heartbeat::AppHeartbeat;
+use quire_node_apps::machine::ProxyAccess;
 use quire_node_apps::record::OwnListeners;
-use quire_node_apps::release::StartOrigin;
+use quire_node_apps::release::{PassedReleases, StartOrigin};
 use quire_node_apps::{AppPhase, Ending, Placement, RunReport, Whereabouts};
 use quire_node_core::faults::FaultCause;
 use quire_node_files::{self as files, Files, FlushServer};
@@ -34,8 +35,10 @@ use quire_node_proxy::timer::SharedCounts;
 use quire_node_proxy::{AppLocation, Forwarder, MOVE_TIMEOUT, ProxyConfig};
 use quire_node_util::files::may_exist;
 use quire_node_util::limits::raise_open_file_limit;
+use quire_node_util::text::hex;
 use quire_node_util::user_files;
 use quire_vfs::shim::vfs::SOCKET;
+use ring::hmac;
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -65,6 +68,7 @@ pub(super) struct App<'a> {
     pub monitor: FileMonitor,
     pub files: Option<Arc<Files>>,
     pub location: watch::Sender<AppLocation>,
+    pub access: watch::Sender<ProxyAccess>,
     pub proxy: Arc<ProxyDrain>,
     /// One for each of [`RunConfig::app_addresses`].
     pub guards: Arc<[ListenerGuard]>,
@@ -75,6 +79,14 @@ pub(super) struct App<'a> {
     data_dir: &'a Path,
     /// Whether a start has passed on this machine.
     has_passed: Cell<bool>,
+}
+
+/// The result of preparing a start.
+pub(super) struct Preparation {
+    /// `None` without `--files`, or if the last start's is kept.
+    pub flush_server: Option<FlushServer>,
+    /// See [`PassedReleases::needs_command`].
+    pub needs_command: bool,
 }
 
 /// Runs the app until the runner has to end, and reports to the node meanwhile. Returns the exit status.
@@ -113,6 +125,10 @@ pub(crate) async fn run(
             summaries,
             files,
             location: watch::Sender::new(AppLocation::Nowhere),
+            access: watch::Sender::new(match args.release_id() {
+                Some(_) => ProxyAccess::Closed,
+                None => ProxyAccess::Open,
+            }),
             proxy: Arc::default(),
             guards: args.app_addresses().into_iter().map(ListenerGuard::new).collect(),
             address: String::new(),
@@ -194,6 +210,7 @@ impl App<'_> {
             hold_time: self.hold_time(),
             descriptors: raise_open_file_limit() as usize,
             guards: self.guards.clone(),
+            access: self.access.subscribe(),
             responses,
         };
         let forwarder =
@@ -209,21 +226,36 @@ impl App<'_> {
         ClaimRequest::new(self.data_dir.join("db").join(SOCKET), self.name.clone(), self.address.clone())
     }
 
-    /// How the start that is being prepared under this claim has come about.
-    async fn origin(&self, claim: Option<u64>) -> StartOrigin {
-        let Some(heartbeats) = &self.heartbeats else { return StartOrigin::Other };
+    /// How the start that is being prepared under this claim has come about, and which releases had passed by then.
+    async fn origin(&self, claim: Option<u64>) -> (StartOrigin, PassedReleases) {
+        let Some(heartbeats) = &self.heartbeats else {
+            return (StartOrigin::Other, PassedReleases::default());
+        };
         let response = heartbeats.wait_for(|state| {
             let is_current =
                 state.sent.claim == claim && state.sent.primary.as_ref()?.phase == Some(AppPhase::Preparing);
             is_current.then(|| state.response.clone())
         });
-        if let Some(origin) = response.await.and_then(|response| response.origin) {
-            return origin;
+        let response = response.await.unwrap_or_default();
+        if let Some(origin) = response.origin {
+            return (origin, response.releases);
         }
         // The node is of 0.5.0 or earlier.
         let placement = self.placement();
         let is_move = placement.target == Whereabouts::Here && placement.is_moving_out;
-        if is_move { StartOrigin::Move } else { StartOrigin::Other }
+        (if is_move { StartOrigin::Move } else { StartOrigin::Other }, response.releases)
+    }
+
+    /// Whether this machine's release has passed somewhere. A node up to 0.6.0 never tries one, so there all count as passed.
+    pub(super) fn has_passed_release(&self) -> bool {
+        self.summaries.borrow().as_ref().is_some_and(|summary| summary.has_passed_release != Some(false))
+    }
+
+    /// See [`RunReport::variables_digest`]. The key is derived from the cluster's, so all machines have the same.
+    pub(super) fn digest(&self, variables_hash: &[u8]) -> Option<String> {
+        let key = self.summaries.borrow().as_ref()?.forwarding_keys.first()?.clone();
+        let key = hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes());
+        Some(hex(&hmac::sign(&key, &[b"variables", variables_hash].concat()).as_ref()[..8]))
     }
 
     /// The leader's last view of the app.
@@ -237,17 +269,20 @@ impl App<'_> {
     }
 
     /// Waits until the node, the release and the links are current.
-    pub(super) async fn catch_up(&self, claim: Option<u64>) -> anyhow::Result<()> {
+    pub(super) async fn catch_up(&self, claim: Option<u64>) -> anyhow::Result<Preparation> {
         let caught_up = async {
             self.waiter.wait().await;
-            self.launcher.refresh(self.origin(claim).await).await?;
+            let (origin, passed) = self.origin(claim).await;
+            self.launcher.refresh(origin).await?;
+            let needs_command =
+                passed.needs_command(self.launcher.deployed.borrow().release.as_deref(), origin);
             if let Some(files) = &self.files {
                 files.wait_idle().await;
             }
             if self.links.is_linked() {
                 self.launcher.refresh_links().await;
             }
-            anyhow::Ok(())
+            anyhow::Ok(Preparation { flush_server: None, needs_command })
         };
         if claim.is_none() {
             return caught_up.await;
@@ -327,17 +362,17 @@ impl App<'_> {
     }
 
     /// Catches up, and takes the files over.
-    pub(super) async fn prepare(&self, claim: Option<u64>) -> anyhow::Result<Option<FlushServer>> {
-        self.catch_up(claim).await?;
-        let Some(claim) = claim else { return Ok(None) };
+    pub(super) async fn prepare(&self, claim: Option<u64>) -> anyhow::Result<Preparation> {
+        let preparation = self.catch_up(claim).await?;
+        let Some(claim) = claim else { return Ok(preparation) };
         self.links.link().await?;
         let Some(files) = &self.files else {
-            return files::check_none(&self.name, self.data_dir).map(|()| None);
+            return files::check_none(&self.name, self.data_dir).map(|()| preparation);
         };
         let server = files.take_over(claim).await?;
         self.links.first_start.withdraw(DataKind::Files);
         self.launcher.refresh_links().await;
-        Ok(Some(server))
+        Ok(Preparation { flush_server: Some(server), ..preparation })
     }
 
     /// After the app's exit: tells its workers and jobs to end. Returns whether any still run.

@@ -2,7 +2,7 @@
 
 use super::diagnosis::Diagnosis;
 use super::group::GroupGuard;
-use super::launcher::Launcher;
+use super::launcher::{Launcher, ProcessKind};
 use super::orphans::{Orphans, send_signal};
 use super::output;
 use super::probe::{self, AwaitedListener};
@@ -24,6 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 pub(super) struct RunningApp {
+    kind: ProcessKind,
     child: Child,
     _group: GroupGuard,
     orphans: Orphans,
@@ -56,23 +57,25 @@ impl RunningApp {
     pub(super) fn spawn(
         args: &RunConfig,
         launcher: &Launcher<'_>,
+        kind: ProcessKind,
         claim: Option<u64>,
     ) -> anyhow::Result<RunningApp> {
         let (orphans, diagnosis, has_terminal) =
-            (Orphans::new()?, launcher.diagnosis(), io::stdin().is_terminal());
+            (Orphans::new()?, launcher.diagnosis(kind), io::stdin().is_terminal());
         let (refusal, mut listening) = (Arc::default(), JoinSet::new());
         let mut listeners = Vec::new();
-        for (flag, address) in probe::listeners(args) {
+        for (flag, address) in probe::listeners(args).into_iter().filter(|_| kind == ProcessKind::Main) {
             let listener = Arc::new(AwaitedListener::new(flag, address));
             listening.spawn(listener.clone().watch());
             listeners.push(listener);
         }
-        let spawn = |group| launcher.spawn(claim, group, Arc::downgrade(&refusal));
+        let spawn = |group| launcher.spawn(kind, claim, group, Arc::downgrade(&refusal));
         let (child, group) = match claim {
             Some(_) => GroupGuard::spawn(spawn)?,
             None => (spawn(None)?, GroupGuard::default()),
         };
         Ok(RunningApp {
+            kind,
             child,
             _group: group,
             kill_at: None,
@@ -194,7 +197,10 @@ impl RunningApp {
         if self.is_killed {
             with_descendants(&self.pids()).into_iter().for_each(|pid| forward(Signal::SIGKILL as i32, pid));
         }
-        let signal = self.state.orphan_signal(self.stop_timeout, self.is_interactive)?;
+        // The app can't start beside what its release command has left behind.
+        let must_end = self.kind == ProcessKind::ReleaseCommand && self.state.status.is_some();
+        let signal = self.state.orphan_signal(self.stop_timeout, self.is_interactive);
+        let signal = signal.or(must_end.then_some(Signal::SIGTERM))?;
         self.orphans.signal_new(signal, is_from_terminal(signal));
         // A process that ignores SIGHUP is meant to keep running.
         if signal != Signal::SIGHUP {

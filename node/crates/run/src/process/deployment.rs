@@ -17,7 +17,7 @@ use crate::system::env_file::{self, EnvFiles, VariableChanges};
 use anyhow::{Context as _, bail, ensure};
 use quire_node_apps::PassedStart;
 use quire_node_apps::heartbeat::AppPaths;
-use quire_node_apps::release::{AppRelease, PinnedRelease, ReleaseHistory, StartOrigin};
+use quire_node_apps::release::{AppRelease, AppVariables, PinnedRelease, ReleaseHistory, StartOrigin};
 use quire_node_core::faults::FaultCause;
 use quire_node_local::faults::{self, RaisedFault, Remediable};
 use quire_node_local::note;
@@ -26,11 +26,13 @@ use quire_node_local::procfs::{self, is_same};
 use quire_node_util::files::exists;
 use quire_node_util::lock::lock;
 use quire_node_util::user_files;
+use ring::digest::{Context, SHA256};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{LazyLock, Mutex, Weak};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, LazyLock, Mutex, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -116,15 +118,18 @@ fn linked(file: &Path) -> anyhow::Result<Option<(PathBuf, PathBuf)>> {
 
 /// Keeps the runner out of old releases, which get deleted, and has it report a fault before the next start. A running
 /// app may enter a new release by itself, as Apache does, so that release gets its links at once.
-pub(super) async fn follow_releases(deployment: Weak<Mutex<Deployment>>) {
+///
+/// While `is_held`, the release stays as it is.
+pub(super) async fn follow_releases(deployment: Weak<Mutex<Deployment>>, is_held: Arc<AtomicBool>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(deployment) = deployment.upgrade() else { return };
+        let is_held = is_held.clone();
         let _ = tokio::task::spawn_blocking(move || {
             // A link is switched once its release is complete. Any other new directory may still be being filled.
             let is_complete = release_link().is_some() || PATH.as_deref().is_none_or(is_current);
             let mut deployment = lock(&deployment);
-            if deployment.fault.is_some() || is_complete {
+            if (deployment.fault.is_some() || is_complete) && !is_held.load(SeqCst) {
                 // An error is listed as a fault.
                 let _ = deployment.refresh(StartOrigin::Other);
             }
@@ -135,13 +140,15 @@ pub(super) async fn follow_releases(deployment: Weak<Mutex<Deployment>>) {
 }
 
 /// What the next start would use.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct DeploymentState {
-    /// The release's name.
+    /// The release's id.
     pub release: Option<String>,
     pub is_pinned: bool,
     /// See [`quire_node_apps::RunReport::variables`].
     pub variables: Option<BTreeSet<String>>,
+    /// The hash of those variables with their values. Anybody could guess values by it, so it stays in this process.
+    pub variables_hash: Option<Vec<u8>>,
     /// How many deploys this runner has seen.
     pub deploys: u64,
 }
@@ -149,6 +156,8 @@ pub(super) struct DeploymentState {
 pub(super) struct Deployment {
     /// The app and its arguments.
     command: Vec<OsString>,
+    /// See [`RunConfig::release_id`].
+    given_id: Option<String>,
     /// See [`RunConfig::may_follow_hook`].
     may_follow_hook: bool,
     /// The paths of `--db` as they were given, and their databases.
@@ -192,8 +201,11 @@ impl Deployment {
         let app_pin = args.with.as_ref().and_then(|app| PinFile::new(app, data_dir).load());
         // The link may have been switched since this runner began.
         let target = stamp.target.clone().filter(|_| PATH.as_deref().is_some_and(is_current));
+        let given_id = args.release_id().map(str::to_owned);
+        let state = DeploymentState { release: given_id.clone(), ..DeploymentState::default() };
         let mut deployment = Deployment {
             command: args.app.clone(),
+            given_id,
             may_follow_hook: args.may_follow_hook(),
             databases: Vec::new(),
             unlinked: args.db.clone(),
@@ -210,7 +222,7 @@ impl Deployment {
                 .as_ref()
                 .map(|_| WarmUpFile::new(&identity::describe(args).app, data_dir)),
             app_pin,
-            state: watch::Sender::default(),
+            state: watch::Sender::new(state),
             former: Vec::new(),
             entered: std::env::current_dir().ok(),
             pruned: None,
@@ -374,12 +386,14 @@ impl Deployment {
         self.pin_fault = self.history.pinned().map(report_pin);
         // A link such as `/srv -> /data/srv` names no release.
         let link_name = release_link().and_then(Path::file_name);
-        let release = self.release.name().filter(|name| link_name != Some(name.as_ref()));
+        let name = self.release.name().filter(|name| link_name != Some(name.as_ref()));
+        let release = self.given_id.clone().or(name);
         let names = BTreeSet::from_iter(self.release.variables.keys().cloned());
         let fits = names.iter().map(String::len).sum::<usize>() <= MAX_NAME_BYTES;
         let variables = (fits && ENV_FILES.are_known()).then_some(names);
-        let is_pinned = self.pin_fault.is_some();
-        self.state.send_modify(|state| *state = DeploymentState { release, is_pinned, variables, ..*state });
+        let variables_hash = ENV_FILES.are_known().then(|| hash(&self.release.variables));
+        let (is_pinned, deploys) = (self.pin_fault.is_some(), self.state.borrow().deploys);
+        self.state.send_replace(DeploymentState { release, is_pinned, variables, variables_hash, deploys });
     }
 
     /// Changes to the app's directory, as it is while the link has this target.
@@ -410,6 +424,14 @@ impl Deployment {
         }
         Ok(())
     }
+}
+
+fn hash(variables: &AppVariables) -> Vec<u8> {
+    let mut hash = Context::new(&SHA256);
+    for (name, value) in variables {
+        hash.update(format!("{name}={value}\0").as_bytes());
+    }
+    hash.finish().as_ref().to_vec()
 }
 
 fn report_pin(PinnedRelease { earlier, deployed }: &PinnedRelease<AppRelease>) -> RaisedFault {

@@ -11,7 +11,7 @@ mod effects;
 mod events;
 mod probes;
 
-use super::app::App;
+use super::app::{App, Preparation};
 use super::child::{RunningApp, if_some};
 use super::signals::Signals;
 use crate::cluster::claim::ClaimRequest;
@@ -42,7 +42,7 @@ type Task<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 /// The result of a task.
 enum TaskResult {
     Hook(Result<(), String>),
-    Prepared(anyhow::Result<Option<FlushServer>>),
+    Prepared(anyhow::Result<Preparation>),
     /// The response to `--health`, and who listens at the app's addresses.
     Probed(Result<Option<u16>, HealthFailure>, Vec<AddressCheck>),
     Flushed(anyhow::Result<()>),
@@ -54,7 +54,10 @@ enum TaskResult {
 struct Start<'a> {
     claim: Option<u64>,
     flush_server: Option<FlushServer>,
+    /// The app, or before that its release command.
     process: Option<RunningApp>,
+    /// When the first of those was spawned.
+    began: Option<Instant>,
     probes: ProbeHistory,
     /// Why the last probe has failed.
     failure: Option<String>,
@@ -92,6 +95,8 @@ pub(super) struct Driver<'a> {
     reported_holder: Option<u64>,
     /// The last failure of a hook.
     hook_error: Option<String>,
+    /// That of the running app, or else of the next start.
+    variables_hash: Option<Vec<u8>>,
     /// How often the app has exited.
     exits: u64,
     code: Option<u8>,
@@ -109,9 +114,14 @@ impl<'a> Driver<'a> {
         node: &mut NodeProcess,
         signals: &mut Signals,
     ) -> anyhow::Result<(Ending, u8)> {
-        let (single, has_health) = (app.args.single.is_some(), app.args.health.is_some());
         let was_active = app.hooks.was_active() && !neighbors::is_active(&app.summaries, &app.name);
-        let policy = RunPolicy { single, restarts: app.args.restart, has_health };
+        let policy = RunPolicy {
+            single: app.args.single.is_some(),
+            restarts: app.args.restart,
+            has_health: app.args.health.is_some(),
+            has_release_id: app.args.release_id().is_some(),
+            has_release_command: app.args.release_command.is_some(),
+        };
         let (machine, effects) = AppMachine::start(policy, was_active);
         let mut this = Driver {
             app,
@@ -125,6 +135,7 @@ impl<'a> Driver<'a> {
             held_at: Instant::now(),
             reported_holder: None,
             hook_error: None,
+            variables_hash: None,
             exits: 0,
             code: None,
             error: None,
@@ -134,8 +145,7 @@ impl<'a> Driver<'a> {
         while this.machine.phase() != AppPhase::Ended {
             let files = app.files.as_ref().filter(|_| this.start.process.is_some() && !this.start.is_evicted);
             let round_end = this.round.filter(|_| this.is_in_round).map(|(_, end)| end);
-            let deadline = this.start.process.as_ref().zip(this.machine.next_deadline());
-            let deadline = deadline.map(|(process, uptime)| process.began + uptime);
+            let deadline = this.start.began.zip(this.machine.next_deadline()).map(|(began, age)| began + age);
             let held = app.heartbeats.as_ref().zip(this.start.claim).filter(|_| !this.start.is_claim_lost);
             tokio::select! {
                 biased;
@@ -162,7 +172,7 @@ impl<'a> Driver<'a> {
                 let has_sidecars = app.stop_sidecars().await;
                 this.on_exit(status, has_sidecars);
             }
-            if this.machine.phase() == AppPhase::Starting && this.start.process.is_none() {
+            if this.machine.phase().is_starting() && this.start.process.is_none() {
                 this.spawn().await;
             }
         }

@@ -15,6 +15,7 @@ use crate::system::env_file;
 use crate::system::parent::PARENT_PID_VARIABLE;
 use anyhow::Context as _;
 use quire_node_apps::PassedStart;
+use quire_node_apps::output::OutputSource;
 use quire_node_apps::release::StartOrigin;
 use quire_node_core::faults::FaultCause;
 use quire_node_engine::config::Config;
@@ -30,6 +31,7 @@ use quire_vfs::shim::report;
 use quire_vfs::shim::vfs::LINKS_VARIABLE;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, Weak};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
@@ -39,12 +41,21 @@ use tokio::time::sleep;
 const SUPERVISE_ADVICE: &str =
     "Add --supervise to quire run: it replicates what any SQLite writes, except for encrypted databases";
 
+/// Which of a runner's commands a process runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ProcessKind {
+    /// The app, the worker or the job.
+    Main,
+    ReleaseCommand,
+}
+
 pub(crate) struct Launcher<'a> {
     args: &'a RunConfig,
     program: PathBuf,
     /// How the app's writes reach the node.
     write_mode: WriteMode,
     deployment: Arc<Mutex<Deployment>>,
+    is_release_held: Arc<AtomicBool>,
     pub(super) deployed: watch::Receiver<DeploymentState>,
     environment: Vec<(&'static str, OsString)>,
     directory: Option<Arc<AppDirectory>>,
@@ -84,7 +95,8 @@ impl<'a> Launcher<'a> {
         let environment = hooks::variables(&extension);
         let deployment = Arc::new(Mutex::new(Deployment::new(args, &config.data_dir)));
         let deployed = lock(&deployment).state.subscribe();
-        tokio::spawn(deployment::follow_releases(Arc::downgrade(&deployment)));
+        let is_release_held = Arc::<AtomicBool>::default();
+        tokio::spawn(deployment::follow_releases(Arc::downgrade(&deployment), is_release_held.clone()));
         let shown = program.display();
         let remedy = match write_mode {
             WriteMode::Direct => SUPERVISE_ADVICE.to_owned(),
@@ -108,6 +120,7 @@ impl<'a> Launcher<'a> {
             program,
             write_mode,
             deployment,
+            is_release_held,
             deployed,
             environment,
             directory,
@@ -130,6 +143,26 @@ impl<'a> Launcher<'a> {
     pub(crate) async fn refresh(&self, origin: StartOrigin) -> anyhow::Result<()> {
         let deployment = self.deployment.clone();
         spawn_blocking(move || lock(&deployment).refresh(origin)).await?
+    }
+
+    /// While a release is held, only [`Launcher::refresh`] changes it.
+    pub(super) fn hold_release(&self, is_held: bool) {
+        self.is_release_held.store(is_held, SeqCst);
+    }
+
+    /// The release command's words, if that is what runs.
+    fn release_words(&self, kind: ProcessKind) -> Option<&[String]> {
+        Some(&self.args.release_command.as_ref().filter(|_| kind == ProcessKind::ReleaseCommand)?.0)
+    }
+
+    /// A process's program, and how its writes reach the node. A release command that can't be found fails by itself.
+    fn program(&self, kind: ProcessKind) -> (PathBuf, WriteMode) {
+        let own = self.release_words(kind).and_then(|words| {
+            let program = hooks::find(words.first()?.as_ref()).ok()?;
+            let write_mode = hooks::choose_write_mode(self.args, &program).ok()?;
+            Some((program, write_mode))
+        });
+        own.unwrap_or_else(|| (self.program.clone(), self.write_mode.clone()))
     }
 
     /// See [`Deployment::warms_up`].
@@ -176,13 +209,19 @@ impl<'a> Launcher<'a> {
     /// Starts the app, through [`crate::exec_app`]. `refusal` holds the supervisor's fault, until the caller drops it.
     pub(crate) fn spawn(
         &self,
+        kind: ProcessKind,
         claim: Option<u64>,
         group: Option<i32>,
         refusal: Weak<Mutex<Option<RaisedFault>>>,
     ) -> anyhow::Result<Child> {
         let mut command = Command::new("/proc/self/exe");
         let (words, changes) = lock(&self.deployment).begin_instance();
-        command.args(["exec-app", "--"]).args(words);
+        command.args(["exec-app", "--"]);
+        match self.release_words(kind) {
+            Some(words) => command.args(words),
+            None => command.args(words),
+        };
+        let (program, write_mode) = self.program(kind);
         for (name, value) in &changes {
             command.env_remove(name).envs(value.as_ref().map(|value| (name, value)));
         }
@@ -197,7 +236,11 @@ impl<'a> Launcher<'a> {
         // The list is colon-separated, so paths with a colon are omitted.
         let listed = links.iter().filter(|link| std::env::join_paths([link]).is_ok());
         command.env(LINKS_VARIABLE, std::env::join_paths(listed)?);
-        output::capture(command.as_std_mut(), output::source_of(self.args)).context("can't start the app")?;
+        let source = match kind {
+            ProcessKind::Main => output::source_of(self.args),
+            ProcessKind::ReleaseCommand => OutputSource::ReleaseCommand,
+        };
+        output::capture(command.as_std_mut(), source).context("can't start the app")?;
         if let Some(group) = group {
             command.process_group(group);
         }
@@ -213,7 +256,7 @@ impl<'a> Launcher<'a> {
         }
         // The claim of an outer `quire run` isn't this app's.
         command.env_remove(CLAIM_VARIABLE).envs(claim.map(|claim| (CLAIM_VARIABLE, claim.to_string())));
-        if self.write_mode != WriteMode::Supervisor {
+        if write_mode != WriteMode::Supervisor {
             command.env_remove(supervisor::VARIABLE);
             quire_node_util::limits::restore_open_file_limit(command.as_std_mut());
             return command.spawn().context("can't start the app");
@@ -245,7 +288,7 @@ impl<'a> Launcher<'a> {
         };
         let offer = Launch::new(command.as_std_mut(), settings).context("can't start the app")?;
         let child = command.spawn().context("can't start the app")?;
-        let (program, remedy) = (self.program.display().to_string(), self.expectation.remedy.clone());
+        let (program, remedy) = (program.display().to_string(), self.expectation.remedy.clone());
         offer.supervise(move |why| {
             let text = format!("{program} can read databases but not write them: {why}. {remedy}");
             note!("{text}");
@@ -256,10 +299,11 @@ impl<'a> Launcher<'a> {
     }
 
     /// Watches one run of the app for databases that it opens without the extension, and so can't write.
-    pub(crate) fn diagnosis(&self) -> Diagnosis {
-        let is_supervised = self.write_mode == WriteMode::Supervisor
-            || self.write_mode == WriteMode::Direct && std::env::var_os(supervisor::SUPERVISED).is_some();
-        let is_quire = self.program.canonicalize().ok() == std::env::current_exe().ok();
+    pub(crate) fn diagnosis(&self, kind: ProcessKind) -> Diagnosis {
+        let (program, write_mode) = self.program(kind);
+        let is_supervised = write_mode == WriteMode::Supervisor
+            || write_mode == WriteMode::Direct && std::env::var_os(supervisor::SUPERVISED).is_some();
+        let is_quire = program.canonicalize().ok() == std::env::current_exe().ok();
         Diagnosis::new((!is_supervised && !is_quire).then(|| self.expectation.clone()))
     }
 }

@@ -5,7 +5,7 @@ use super::child::{RunningApp, if_some};
 use super::deployment::{self, Deployment};
 use super::driver::{BACKOFF_RESET_UPTIME, ending_of, notify_standby};
 use super::hooks;
-use super::launcher::Launcher;
+use super::launcher::{Launcher, ProcessKind};
 use super::output::{self, OutputCapture};
 use super::signals::{Signals, as_stop_signal};
 use super::state::exit_code;
@@ -369,7 +369,7 @@ impl Sidecar<'_> {
         signals: &mut Signals,
     ) -> anyhow::Result<SidecarExit> {
         let mut kills = launcher.kill_reason.subscribe();
-        let mut process = RunningApp::spawn(args, launcher, Some(instance.claim))?;
+        let mut process = RunningApp::spawn(args, launcher, ProcessKind::Main, Some(instance.claim))?;
         self.report.send_modify(|report| {
             (report.since, report.phase) = (report.since.or(Some(unix_millis())), Some(AppPhase::Healthy))
         });

@@ -6,7 +6,7 @@ use super::{Params, body};
 use crate::health::survey::{PROBE_TIMEOUT, survey};
 use axum::extract::State;
 use axum::http::StatusCode;
-use quire_node_apps::record::AppRecord;
+use quire_node_apps::record::{AppRecord, MoveKind};
 use quire_node_engine::cluster::apps::{self, moves};
 use quire_node_engine::cluster::{catalog, names};
 use quire_node_util::escape::quoted;
@@ -31,18 +31,27 @@ pub(super) async fn move_app(State(api): ApiState, params: Params) -> HttpResult
         Some(to) => Some(names::resolve(node, to).await.map_err(|error| error.to_string())?),
         None => None,
     };
-    let ended = moves::move_app(node, app, to, timeout).await?;
+    let ended = moves::move_app(node, app, to, timeout, MoveKind::Manual).await?;
     let [from, to] = [ended.from, ended.to].map(|end| node.label(end.node));
     if let Some(why) = ended.error {
+        let returned = match ended.returned {
+            Some(Ok(())) => format!("It serves on node {from} again. "),
+            Some(Err(why)) => format!("IT HAS FAILED THERE TOO: {why}. "),
+            None => String::new(),
+        };
         let message = format!(
-            "{app} has failed on node {to}, and was sent back to node {from}: {why}. See its output with \
+            "{app} has failed on node {to}, and was sent back to node {from}: {why}. {returned}See its output with \
              `quire app logs {}`, or for an installed service with `journalctl -u {}` on node {to}",
             quoted(app),
             quoted(&format!("quire-{app}"))
         );
         return Err(Refused(StatusCode::CONFLICT, message));
     }
-    Ok(body(&json!({ "app": app, "from": from, "to": to }), false))
+    let mut moved = json!({ "app": app, "from": from, "to": to });
+    if let Some(release) = moves::runner_on(node, ended.to.node, app).await.and_then(|run| run.release) {
+        moved["release"] = release.into();
+    }
+    Ok(body(&moved, false))
 }
 
 /// The app that a request names, and its current record.

@@ -101,9 +101,13 @@ pub(super) async fn readiness(api: &Api, params: &Params) -> Result<(StatusCode,
         checks.check("disk", Some(format!("{state}{why}")));
     }
     if params.flag("app") {
-        let local = node.local_apps();
-        if local.is_empty() {
+        let (local, with_release) = (node.local_apps(), node.runners_with_release());
+        if local.is_empty() && with_release.is_empty() {
             checks.check("app", Some("has not started".to_owned()));
+        }
+        for run in with_release {
+            let fault = run.why_unready().map(|why| apps::printable(&why));
+            checks.check_named("app", &apps::printable(&run.app), fault);
         }
         for app in local {
             // A one-off command says nothing about the app that clients reach.

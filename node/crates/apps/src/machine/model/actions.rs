@@ -12,15 +12,20 @@ pub(super) enum Action {
     ExitOnSignal,
     Observe,
     AdvanceMove,
+    RecordPass,
+    RequestTrial,
     // Timers.
     FinishDelay,
     FinishWarmUp,
     ObserveVacancy,
     ShowDefect,
+    JudgeWorkers,
     // Long timers.
     PassDeadline,
     TimeOutWarmUp,
     TimeOutMove,
+    // At any time.
+    Replace,
     // Faults.
     Kill,
     Stop,
@@ -33,8 +38,9 @@ pub(super) enum Action {
 }
 
 use Action::*;
-pub(super) const PROMPT: [Action; 6] = [Grant, NoticeExpiry, FinishTask, ExitOnSignal, Observe, AdvanceMove];
-pub(super) const TIMERS: [Action; 4] = [FinishDelay, FinishWarmUp, ObserveVacancy, ShowDefect];
+pub(super) const PROMPT: [Action; 8] =
+    [Grant, NoticeExpiry, FinishTask, ExitOnSignal, Observe, AdvanceMove, RecordPass, RequestTrial];
+pub(super) const TIMERS: [Action; 5] = [FinishDelay, FinishWarmUp, ObserveVacancy, ShowDefect, JudgeWorkers];
 /// These take longer than all others.
 pub(super) const LONG_TIMERS: [Action; 3] = [PassDeadline, TimeOutWarmUp, TimeOutMove];
 pub(super) const FAULTS: [Action; 7] = [Kill, Stop, Interrupt, Crash, Expire, EndRound, MoveHere];
@@ -64,7 +70,10 @@ impl Scenario {
             FinishDelay => is_delay,
             ExitOnSignal => matches!(host.task, Some(Terminate)),
             ObserveVacancy => world.holder().is_none(),
-            AdvanceMove | TimeOutMove => world.target() == Some(n),
+            AdvanceMove | JudgeWorkers | TimeOutMove => world.target() == Some(n),
+            RecordPass => self.tracks_releases() && host.machine.phase() == AppPhase::Healthy,
+            RequestTrial => self.policy.has_release_id && host.machine.phase().stands_by(),
+            Replace => self.policy.has_release_id && !host.is_deployed && self.can_replace(world),
             FinishWarmUp => self.defect(world, n) == Defect::WarmsUp && host.machine.had_start_errors(),
             PassDeadline => self.is_timed && host.machine.next_deadline().is_some(),
             // The history of probes isn't part of the state, so earlier ones would take this verdict back.
@@ -87,13 +96,12 @@ impl Scenario {
         }
         let mut world = before.clone();
         self.act(&mut world, n, action)?;
-        if world.hosts[n].is_running && !before.hosts[n].is_running {
+        if std::mem::take(&mut world.hosts[n].is_unannounced) {
             let is_pinned = world.releases[n].pinned().is_some() && self.has(Safeguard::DropPin);
             let has_served = world.has_served && self.has(Safeguard::HasServed);
-            world.step(
-                n,
-                AppEvent::Spawned(SpawnedApp { deploys: world.is_deployed.into(), is_pinned, has_served }),
-            );
+            let deploys = world.hosts[n].is_deployed.into();
+            world.step(n, AppEvent::Spawned(SpawnedApp { deploys, is_pinned, has_served }));
+            world.is_migrated |= world.hosts[n].is_new && !self.policy.has_release_command;
         }
         world.has_served |= self.is_timed && world.hosts[n].machine.phase() == AppPhase::Healthy;
         if !self.has(Safeguard::Rounds) {
@@ -106,7 +114,8 @@ impl Scenario {
                 "a command cleans up",
             );
             let is_asked = matches!(host.machine.ending(), Some(Ending::Stopped | Ending::Retired));
-            world.require(is_asked && world.faults > 0, "a failing app doesn't end its command");
+            let has_reason = world.faults > 0 || host.is_replaced;
+            world.require(is_asked && has_reason, "a failing app doesn't end its command");
             self.restart(&mut world, n);
         }
         if world == *before {
@@ -128,8 +137,19 @@ impl Scenario {
             ExitOnSignal => self.exit(world, n, true),
             Observe => self.observe(world, n, false),
             ObserveVacancy => self.observe(world, n, true),
-            AdvanceMove => world.advance_move(n, Duration::ZERO)?,
-            TimeOutMove => world.advance_move(n, Duration::MAX)?,
+            AdvanceMove => self.advance_move(world, n, MoveTimes::default())?,
+            JudgeWorkers => {
+                self.advance_move(world, n, MoveTimes { uptime: WORKER_UPTIME, ..MoveTimes::default() })?;
+            }
+            TimeOutMove => {
+                self.advance_move(world, n, MoveTimes { elapsed: Duration::MAX, ..MoveTimes::default() })?;
+            }
+            RecordPass => self.record_pass(world, n)?,
+            RequestTrial => self.request_trial(world, n)?,
+            Replace => {
+                world.hosts[n].is_replaced = true;
+                world.step(n, AppEvent::Stop(Ending::Stopped));
+            }
             ShowDefect => self.show_defect(world, n, LATER_PROBES),
             TimeOutWarmUp => self.show_defect(world, n, LAST_PROBES),
             FinishWarmUp => world.step(n, Defect::None.first_pass()?),
@@ -137,23 +157,21 @@ impl Scenario {
             Kill => self.restart(world, n),
             Stop => world.step(n, AppEvent::Stop(Ending::Stopped)),
             Interrupt => world.step(n, AppEvent::Stop(Ending::Retired)),
-            Crash => self.exit(world, n, self.policy.has_health),
+            Crash => {
+                let is_app = world.hosts[n].machine.phase() != AppPhase::Releasing;
+                self.exit(world, n, is_app && self.policy.has_health);
+            }
             Expire => world.hosts[n].claim = Claim::Expired,
             EndRound => {
                 world.hosts[n].has_round = false;
                 world.step(n, AppEvent::RoundOver);
             }
-            MoveHere => {
-                let [from, to] = [world.holder()?, n].map(|node| MoveEnd { node: node as u64, failures: 0 });
-                let stage = MoveStage::Out;
-                world.last_move =
-                    Some(AppMove { id: 0, from, to, timeout_ms: 1, fails_fast: true, stage, error: None });
-            }
+            MoveHere => self.begin_move(world, n)?,
             Deploy => {
                 if world.hosts[world.holder()?].machine.phase() != AppPhase::Healthy {
                     return None;
                 }
-                world.is_deployed = true;
+                world.hosts.iter_mut().for_each(|host| host.is_deployed = true);
                 world.releases.iter_mut().for_each(ReleaseHistory::unpin);
                 self.act(world, n, MoveHere)?;
             }
@@ -164,14 +182,14 @@ impl Scenario {
     fn grant(&self, world: &mut World, n: usize) -> Option<()> {
         let must_yield = match world.target() {
             Some(target) => target != n,
-            None => world.hosts[n].machine.has_failed_to_start() && world.has_ready_standby(n),
+            None => self.must_yield(world, n),
         };
         if must_yield {
             return None;
         }
-        let origin = world.last_move.as_ref().map_or(StartOrigin::Other, |last| last.origin_on(n as u64));
         if self.has(Safeguard::Pin) {
-            world.releases[n].prepare(origin, &world.is_deployed);
+            let origin = world.origin(n);
+            world.releases[n].prepare(origin, &world.hosts[n].is_deployed);
         }
         world.hosts[n].claim = Claim::Held;
         if self.is_timed && world.last_holder != n {
@@ -184,9 +202,21 @@ impl Scenario {
     fn finish_task(&self, world: &mut World, n: usize) -> Option<()> {
         let (defect, host) = (self.defect(world, n), &mut world.hosts[n]);
         let event = match host.task.take()? {
+            AppEffect::SpawnReleaseCommand if defect == Defect::Migration => {
+                self.exit(world, n, false);
+                return Some(());
+            }
+            AppEffect::SpawnReleaseCommand => {
+                host.is_running = false;
+                world.is_migrated |= host.is_new;
+                AppEvent::ReleaseCommandPassed
+            }
             AppEffect::Spawn => defect.first_pass()?,
             AppEffect::Activate => AppEvent::Finished { is_ok: defect != Defect::Hook },
-            AppEffect::Prepare => AppEvent::Finished { is_ok: defect != Defect::Files },
+            AppEffect::Prepare if defect == Defect::Files => AppEvent::Finished { is_ok: false },
+            AppEffect::Prepare | AppEffect::Resume => {
+                AppEvent::Prepared { needs_command: self.needs_command(world, n) }
+            }
             AppEffect::Deactivate => {
                 (host.has_marker, host.has_address) = (false, false);
                 AppEvent::Finished { is_ok: true }
@@ -201,6 +231,7 @@ impl Scenario {
         let (defect, host) = (self.defect(world, n), world.hosts[n]);
         let warms_up = self.has(Safeguard::WarmUp) && host.warms_up == Some(host.is_new);
         match (defect, host.machine.phase()) {
+            (_, AppPhase::Releasing) => {}
             (Defect::Crashes, _) => self.exit(world, n, false),
             (Defect::Freezes, AppPhase::Healthy) => world.step(n, defect.show(true, warms_up, seconds)),
             (_, AppPhase::Starting) if defect.first_pass().is_none() => {
@@ -235,7 +266,8 @@ impl Scenario {
                 && world.has_ready_standby(n),
             has_passed_elsewhere: passed.is_some(),
             had_errors_elsewhere: passed.is_some_and(|holder| holder.had_start_errors()),
-            deploys: world.is_deployed.into(),
+            has_passed_release: self.has_passed_release(world, n),
+            deploys: world.hosts[n].is_deployed.into(),
         };
         world.step(n, AppEvent::Observed(observation));
     }

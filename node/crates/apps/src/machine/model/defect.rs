@@ -27,12 +27,16 @@ pub(super) enum Defect {
     WarmsUp,
     /// Another program responds at its address.
     AddressTaken,
+    /// Its release command fails.
+    Migration,
+    /// It works, but its worker exits.
+    Worker,
 }
 
 impl Defect {
     /// Whether the app works, once it is spawned and has had its time.
     pub(super) fn lets_app_serve(self) -> bool {
-        matches!(self, Defect::None | Defect::WarmsUp)
+        matches!(self, Defect::None | Defect::WarmsUp | Defect::Worker)
     }
 
     /// The event of a start's first probe, if that passes.
@@ -71,6 +75,7 @@ impl Defect {
     fn response(self) -> Result<Option<u16>, HealthFailure> {
         match self {
             Defect::None | Defect::Hook | Defect::Files | Defect::AddressTaken => Ok(Some(200)),
+            Defect::Migration | Defect::Worker => Ok(Some(200)),
             Defect::Crashes | Defect::NeverHealthy => Err(HealthFailure::Closed(String::new())),
             Defect::Freezes | Defect::FreezesEarly => Err(HealthFailure::NoResponse(String::new())),
             Defect::RespondsWithErrors | Defect::WarmsUp => Err(HealthFailure::Status(500)),

@@ -2,8 +2,17 @@
 
 use super::*;
 
+const RELEASE_DEFECTS: [Defect; 6] = [
+    Defect::None,
+    Defect::Migration,
+    Defect::Worker,
+    Defect::Crashes,
+    Defect::RespondsWithErrors,
+    Defect::NeverHealthy,
+];
+
 fn scenario(defects: [Defect; NODES], restarts: bool, max_faults: u8, is_timed: bool) -> Scenario {
-    let policy = RunPolicy { single: true, restarts, has_health: true };
+    let policy = RunPolicy { single: true, restarts, has_health: true, ..RunPolicy::default() };
     let is_long = std::env::var_os("QUIRE_LONG").is_some_and(|value| !value.is_empty() && value != "0");
     Scenario {
         policy,
@@ -32,6 +41,20 @@ fn deploy(new_defect: Defect) -> Scenario {
 fn migration(outdated: Defect) -> Scenario {
     let new_defects = [Defect::None, Defect::Crashes, Defect::Crashes];
     Scenario { new_defects, outdated: Some(outdated), ..deploy(Defect::None) }
+}
+
+/// The same deploy of an app with a release command and a worker.
+fn whole_deploy(new_defect: Defect) -> Scenario {
+    let mut scenario = Scenario { has_sidecars: true, max_faults: 1, ..deploy(new_defect) };
+    scenario.policy.has_release_command = true;
+    scenario
+}
+
+/// A platform replaces the machines of such an app with ones that have this defect.
+fn update(new_defect: Defect, faults: &'static [Action]) -> Scenario {
+    let mut scenario = Scenario { faults, max_faults: 1, ..whole_deploy(new_defect) };
+    scenario.policy.has_release_id = true;
+    scenario
 }
 
 /// The app crashes once.
@@ -105,6 +128,47 @@ fn a_start_that_hangs_is_stopped_if_it_has_responded_and_is_reported_otherwise()
 fn a_failed_move_returns_to_its_release() {
     for defect in [Defect::Crashes, Defect::RespondsWithErrors, Defect::NeverHealthy] {
         assert_eq!(deploy(defect).check(), None);
+    }
+}
+
+#[test]
+fn a_deploy_succeeds_only_if_the_whole_release_works() {
+    for defect in RELEASE_DEFECTS {
+        assert_eq!(whole_deploy(defect).check(), None);
+    }
+}
+
+#[test]
+fn an_update_takes_one_move_or_stops_at_its_first_machine() {
+    for defect in RELEASE_DEFECTS {
+        assert_eq!(update(defect, &[]).check(), None);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_release_is_safe_from_a_kill_at_any_step() {
+    for defect in RELEASE_DEFECTS {
+        let faults = &[Action::Deploy, Action::Kill];
+        assert_eq!(Scenario { faults, max_faults: 2, ..whole_deploy(defect) }.check(), None);
+        assert_eq!(update(defect, &[Action::Kill]).check(), None);
+    }
+}
+
+#[test]
+fn removed_safeguards_of_releases_have_counterexamples() {
+    for (safeguard, scenario, violation) in [
+        (Safeguard::ReleaseCommand, whole_deploy(Defect::None), "a release starts after its release command"),
+        (Safeguard::Workers, whole_deploy(Defect::Worker), "a successful move has started the workers"),
+        (
+            Safeguard::ReleaseProbe,
+            update(Defect::Crashes, &[]),
+            "no probe passes for a release that has worked nowhere",
+        ),
+        (Safeguard::SingleTrial, update(Defect::Crashes, &[]), "an update takes one move"),
+        (Safeguard::Rank, update(Defect::None, &[Action::Stop]), "a failover keeps the release"),
+    ] {
+        assert_eq!(Scenario { omitted: Some(safeguard), ..scenario }.check(), Some(violation));
     }
 }
 

@@ -8,7 +8,7 @@ use crate::cluster::message::{PeerRequest, PeerResponse, nonce};
 use crate::node::Node;
 use futures_util::future::join_all;
 use quire_node_apps::RunReport;
-use quire_node_apps::claim::{ClaimResponse, EXPIRY, Renewal};
+use quire_node_apps::claim::{ClaimResponse, EXPIRY, Renewal, StandbyRank};
 use quire_node_apps::data::PathNames;
 use quire_node_core::command::Command;
 use quire_node_core::lease::{SessionId, Who};
@@ -83,7 +83,7 @@ pub(crate) async fn serve(
     app: &str,
     address: &str,
     number: Option<u64>,
-    is_impaired: bool,
+    rank: StandbyRank,
     paths: Option<PathNames>,
 ) -> Result<PeerResponse, PeerResponse> {
     // A leader that doesn't know yet that it was deposed must not renew claims.
@@ -112,7 +112,7 @@ pub(crate) async fn serve(
         // That version never says that it is impaired, as it is once the app's files are converted. So no other node
         // may have to wait for it.
         None if node.profile(who.node).is_some_and(|profile| profile.version.starts_with("0.3.")) => false,
-        None => node.claims.table(term).must_yield(app, who.node, is_impaired, now),
+        None => node.claims.table(term).must_yield(app, who.node, rank, now),
     };
     if must_wait {
         let (node_id, address) = node.claims.table(term).holder(app, now).unzip();
@@ -272,6 +272,10 @@ impl Claim {
                 let status = status.borrow_and_update();
                 (status.term, status.leader)
             };
+            let requester = self.requester().filter(|_| self.number.is_none());
+            let difference = requester
+                .as_ref()
+                .and_then(|run| self.node.app_record(&self.app)?.releases.difference(&run.release_id()));
             let request = PeerRequest::Claim {
                 node_id: self.node.id(),
                 session: self.session,
@@ -279,7 +283,8 @@ impl Claim {
                 address: self.address.clone(),
                 number: self.number,
                 is_impaired: self.number.is_none() && self.is_impaired(last_holder),
-                paths: self.requester().filter(|_| self.number.is_none()).and_then(|run| run.paths),
+                paths: requester.and_then(|run| run.paths),
+                difference,
             };
             // Bound the attempt, so that the claim is given up in time even without a response.
             let left = LOCAL_EXPIRY.saturating_sub(renewed_at.elapsed());

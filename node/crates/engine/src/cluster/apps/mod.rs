@@ -83,6 +83,15 @@ pub(super) async fn handle(
             })
             .await
         }
+        AppRequest::Passed(release) => {
+            update_for_holder(node, from, app, |record| {
+                // A move has begun since the sender looked, and may still fail.
+                if record.target().is_none() {
+                    record.releases.record(&release);
+                }
+            })
+            .await
+        }
         AppRequest::Locate { ended_claim, data } => {
             let (term, now) = (node.leadership().leading()?, clock::now());
             let is_used = |name: &str| data.is_empty() || uses_database(&data, name);
@@ -114,8 +123,8 @@ pub(super) async fn handle(
                 ..Placement::default()
             }))
         }
-        AppRequest::Move { id, to, timeout_ms, fails_fast } => {
-            moves::begin(node, app, id, to, timeout_ms, fails_fast).await
+        AppRequest::Move { id, to, timeout_ms, fails_fast, kind } => {
+            moves::begin(node, app, id, to, timeout_ms, fails_fast, kind).await
         }
         AppRequest::Remove => {
             update(node, app, |record| match record.target() {
@@ -220,6 +229,9 @@ pub(crate) async fn record_start(node: &Arc<Node>, run: &RunReport) {
     let Some(paths) = run.paths.as_ref().filter(|_| run.since.is_some()) else { return };
     let record = node.app_record(&run.app).unwrap_or_default();
     let mut changes = Vec::new();
+    if record.has_passed_start(run) && !record.releases.is_last(&run.release_id()) {
+        changes.push(AppRequest::Passed(run.release_id()));
+    }
     if record.data.is_none_or(|data| data.after_start(node.id(), paths) != data) {
         changes.push(AppRequest::Started(paths.clone()));
     }

@@ -2,22 +2,25 @@
 //! with its next report and leaves, and only the target gets the claim. Whichever node leads then watches the target,
 //! so a move ends even if its caller or the leader is lost. A new leader restarts its timeout. A second move
 //! replaces the first, and returns to the same node if it fails.
+//!
+//! A runner with an untried `--release` gets the same move, through [`request_trial`].
 
-use super::{CHANGE_TIMEOUT, fetch, request, update};
-use crate::cluster::client::{LeaderError, call_leader};
+use super::{CHANGE_TIMEOUT, fetch, request, request_timeout, update};
+use crate::cluster::client::{LeaderError, attempt, call_leader};
 use crate::cluster::message::{AppRequest, PeerResponse, nonce};
 use crate::node::Node;
 use crate::runtime::clock;
 use futures_util::future::join_all;
-use quire_node_apps::RunReport;
-use quire_node_apps::record::{AppMove, AppRecord, MoveEnd, MoveStage};
+use quire_node_apps::record::{AppMove, AppRecord, AppRunners, MoveEnd, MoveKind, MoveStage, MoveTimes};
+use quire_node_apps::release::ReleaseTrial;
+use quire_node_apps::{AppPhase, RunReport};
 use quire_node_core::faults::FaultCause;
 use quire_raft::NodeId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tracing::info;
+use tracing::{debug, info};
 
 /// Default timeout for an app to become healthy on its new node.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -28,9 +31,13 @@ const GONE_TIMEOUT: Duration = Duration::from_secs(5);
 const OUTCOME_MARGIN: Duration = Duration::from_secs(120);
 
 /// A member's runner for a `--single` app; the active one if there are several.
-pub(super) async fn runner_on(node: &Arc<Node>, id: NodeId, app: &str) -> Option<RunReport> {
-    let runs = fetch(node, id).await?.runs.into_iter();
-    runs.filter(|run| run.single && run.app == app && !run.is_silent).max_by_key(|run| run.since)
+pub async fn runner_on(node: &Arc<Node>, id: NodeId, app: &str) -> Option<RunReport> {
+    Some(runners_on(node, id, app).await?.primary)
+}
+
+/// The same with the runners of its workers.
+async fn runners_on(node: &Arc<Node>, id: NodeId, app: &str) -> Option<AppRunners> {
+    AppRunners::find(&fetch(node, id).await?, app)
 }
 
 /// Why a member's runner can't take an app over. An app that returns to it needs only the release that it had there.
@@ -56,6 +63,7 @@ pub(super) async fn begin(
     to: Option<NodeId>,
     timeout_ms: u64,
     fails_fast: bool,
+    kind: MoveKind,
 ) -> Result<PeerResponse, PeerResponse> {
     let term = node.leadership().leading()?;
     let record = node.app_record(app).filter(|record| record.nodes.values().any(|it| it.single));
@@ -68,7 +76,8 @@ pub(super) async fn begin(
     if is_repeated(&record) {
         return Ok(PeerResponse::Index(node.dispatched_index()));
     }
-    let origin = record.last_move.as_ref().filter(|last| last.target().is_some()).map(|last| last.from);
+    let replaced = record.last_move.as_ref().filter(|last| last.target().is_some());
+    let origin = replaced.map(|last| last.from);
     let holder = node.claims.table(term).holder(app, clock::now());
     let (from, _) = holder.ok_or_else(|| PeerResponse::Unavailable(format!("{app} runs on no node")))?;
     let ids = record.nodes.keys().copied().filter(|id| to.is_none() && node.raft().is_responsive(*id));
@@ -78,19 +87,23 @@ pub(super) async fn begin(
     candidates.extend(origin.map(|end| end.node).filter(|_| to.is_none()));
     candidates.sort_by_key(|id| (origin.is_none_or(|end| end.node != *id), *id < from, *id));
     candidates.dedup();
-    let runs = join_all(candidates.iter().chain([&from]).map(|id| runner_on(node, *id, app))).await;
-    let source = runs.last().and_then(Option::as_ref).filter(|run| run.version.is_some()).ok_or_else(|| {
+    let runs = join_all(candidates.iter().map(|id| runner_on(node, *id, app)));
+    let (runs, source) = tokio::join!(runs, runners_on(node, from, app));
+    let source = source.filter(|source| source.primary.version.is_some()).ok_or_else(|| {
         let holder = node.label(from);
         PeerResponse::Unavailable(format!(
             "{app} runs on node {holder}, whose node or `quire run` doesn't respond, or is of an earlier version"
         ))
     })?;
+    let admits = |record: &AppRecord| {
+        kind != MoveKind::Trial || runs.iter().flatten().any(|run| record.admits_trial(run, &source.primary))
+    };
     let (mut chosen, mut obstacles) = (None, Vec::new());
     let mut ranked = Vec::from_iter(candidates.iter().zip(&runs));
     ranked.sort_by_key(|(_, run)| run.as_ref().is_some_and(|run| run.has_failed_to_start));
     for (&id, run) in ranked {
         let is_return = origin.is_some_and(|end| end.node == id);
-        match obstacle(run.as_ref(), source, is_return).filter(|_| id != from) {
+        match obstacle(run.as_ref(), &source.primary, is_return).filter(|_| id != from) {
             Some(why) => obstacles.push(format!("node {}: {why}", node.label(id))),
             None => chosen = chosen.or(run.as_ref().map(|run| MoveEnd { node: id, failures: run.failures })),
         }
@@ -99,16 +112,43 @@ pub(super) async fn begin(
         let why = if obstacles.is_empty() { "it has no standby".into() } else { obstacles.join("; ") };
         PeerResponse::Unavailable(format!("{app} can't move: {why}"))
     })?;
-    let from = origin.unwrap_or(MoveEnd { node: from, failures: source.failures });
-    info!(app, from = from.node, to = to.node, "moving the app");
+    let from = origin.unwrap_or(MoveEnd { node: from, failures: source.primary.failures });
+    let workers = match replaced {
+        _ if kind == MoveKind::Removal || to.node == from.node => BTreeSet::new(),
+        Some(replaced) => replaced.workers.clone(),
+        None => source.sound_workers(),
+    };
     update(node, app, |record| {
-        if !is_repeated(record) {
-            record.last_move =
-                Some(AppMove { id, from, to, timeout_ms, fails_fast, stage: MoveStage::Out, error: None });
+        if is_repeated(record) {
+            return Ok(());
         }
+        if !admits(record) {
+            return Err("another start is trying a release".into());
+        }
+        info!(app, from = from.node, to = to.node, ?kind, "moving the app");
+        record.last_move = Some(AppMove { fails_fast, workers, ..AppMove::new(id, from, to, timeout_ms) });
         Ok(())
     })
     .await
+}
+
+/// Asks for the move that tries a standby's release, if that is due. Makes one attempt.
+pub(crate) async fn request_trial(node: &Arc<Node>, run: &RunReport) {
+    if run.trial != Some(ReleaseTrial::Due) || !run.phase.is_some_and(AppPhase::stands_by) {
+        return;
+    }
+    // A leader up to 0.6.0 would check neither.
+    let Some(record) = node.app_record(&run.app) else { return };
+    if record.has_passed_release(run) || record.claimant().is_some() {
+        return;
+    }
+    let (id, to, timeout_ms) = (nonce(), Some(node.id()), DEFAULT_TIMEOUT.as_millis() as u64);
+    let trial = AppRequest::Move { id, to, timeout_ms, fails_fast: true, kind: MoveKind::Trial };
+    let limit = request_timeout(node, node.raft_status().leader);
+    match attempt(node, &request(node, &run.app, trial), limit, limit).await {
+        PeerResponse::Index(index) => _ = timeout(limit, node.wait_dispatched(index)).await,
+        other => debug!(app = run.app, "the release isn't tried yet: {other:?}"),
+    }
 }
 
 /// A stage of a move, as this leader has watched it.
@@ -117,6 +157,8 @@ struct Watched {
     began: Instant,
     /// When the target's runner last reported.
     seen: Instant,
+    /// Since when [`AppMove::is_running`] has held.
+    running_since: Option<Instant>,
 }
 
 /// Takes the moves through their stages while this node leads, for as long as it runs.
@@ -132,24 +174,32 @@ pub async fn run(node: Arc<Node>) {
             return;
         }
         for (app, current) in moves.into_iter().filter(|_| leads) {
-            watched.entry(app).or_insert(Watched { current, began: Instant::now(), seen: Instant::now() });
+            let now = Instant::now();
+            watched.entry(app).or_insert(Watched { current, began: now, seen: now, running_since: None });
         }
         join_all(watched.iter_mut().map(|(app, watched)| advance(&node, app, watched))).await;
         sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn advance(node: &Arc<Node>, app: &str, Watched { current, began, seen }: &mut Watched) -> Option<()> {
-    let run = runner_on(node, current.target()?.node, app).await;
-    if run.is_some() {
-        *seen = Instant::now();
-    } else if seen.elapsed() < GONE_TIMEOUT {
-        return None;
+async fn advance(node: &Arc<Node>, app: &str, watched: &mut Watched) -> Option<()> {
+    let Watched { current, began, seen, running_since } = watched;
+    let target = runners_on(node, current.target()?.node, app).await;
+    match &target {
+        Some(target) => {
+            *seen = Instant::now();
+            *running_since = current.is_running(target).then(|| running_since.unwrap_or(*seen));
+        }
+        None if seen.elapsed() < GONE_TIMEOUT => return None,
+        None => {}
     }
-    let next = current.advance(run.as_ref(), began.elapsed())?;
+    let uptime = running_since.map_or(Duration::ZERO, |since| since.elapsed());
+    let next = current.advance(target.as_ref(), MoveTimes { elapsed: began.elapsed(), uptime })?;
     info!(app, stage = ?next.stage, error = next.error, "the app's move has advanced");
     let updated = update(node, app, |record| {
-        record.last_move.iter_mut().filter(|last| *last == current).for_each(|last| last.clone_from(&next));
+        if record.last_move.as_ref() == Some(current) {
+            record.advance_move(next, target.as_ref().map(|target| &target.primary));
+        }
         Ok(())
     });
     timeout(CHANGE_TIMEOUT, updated).await.ok().map(drop)
@@ -162,12 +212,13 @@ pub async fn move_app(
     app: &str,
     to: Option<NodeId>,
     limit: Option<Duration>,
+    kind: MoveKind,
 ) -> Result<AppMove, LeaderError> {
     let (fails_fast, limit) = (limit.is_none(), limit.unwrap_or(DEFAULT_TIMEOUT));
     let (id, timeout_ms) = (nonce(), u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
     let index = call_leader(
         node,
-        request(node, app, AppRequest::Move { id, to, timeout_ms, fails_fast }),
+        request(node, app, AppRequest::Move { id, to, timeout_ms, fails_fast, kind }),
         CHANGE_TIMEOUT,
     )
     .await?;
@@ -207,7 +258,7 @@ pub async fn move_all_from(node: &Arc<Node>, id: NodeId, limit: Duration) -> Vec
         if record.nodes.len() == 1 {
             return Some((app, "it has no standby".into()));
         }
-        let why = match timeout_at(deadline, move_app(node, &app, None, None)).await {
+        let why = match timeout_at(deadline, move_app(node, &app, None, None, MoveKind::Removal)).await {
             Ok(Ok(ended)) => format!("it has failed on node {}: {}", node.label(ended.to.node), ended.error?),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "it isn't healthy on another node yet".into(),

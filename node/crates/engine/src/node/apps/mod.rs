@@ -253,6 +253,11 @@ impl Node {
         }
     }
 
+    /// This node's runners with `--release`.
+    pub fn runners_with_release(&self) -> Vec<RunReport> {
+        self.app_report().runs.into_iter().filter(|run| run.trial.is_some()).collect()
+    }
+
     /// The status of the apps that must run on this node, which are those without `--single`.
     pub fn local_apps(&self) -> Vec<AppStatus> {
         let runs = self.apps.connected(|run| !run.single && run.with.is_none());

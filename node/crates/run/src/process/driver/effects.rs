@@ -4,10 +4,11 @@ use super::{BACKOFF_RESET_UPTIME, Driver, HANDOVER_DELAY, Start, Task, TaskResul
 use crate::cluster::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF};
 use crate::process::child::RunningApp;
 use crate::process::deployment::DeploymentState;
+use crate::process::launcher::ProcessKind;
 use crate::process::{output, sidecar};
 use quire_node_apps::health::ProbeHistory;
 use quire_node_apps::machine::{AppEffect, AppEvent, AppExit, OVERDUE_AFTER, SpawnedApp, StartOutcome};
-use quire_node_apps::{Ending, ExitCause, ExitRecord};
+use quire_node_apps::{AppPhase, Ending, ExitCause, ExitRecord};
 use quire_node_core::faults::{FaultCause, Severity};
 use quire_node_engine::runtime::clock::unix_millis;
 use quire_node_files as files;
@@ -59,13 +60,13 @@ impl<'a> Driver<'a> {
                     let claim = self.start.claim;
                     self.renew_start();
                     self.set_task(async move {
-                        let prepared = app.catch_up(claim).await.map(|()| None);
+                        let prepared = app.catch_up(claim).await;
                         app.reset_guards().await;
                         TaskResult::Prepared(prepared)
                     });
                 }
                 // The loop calls `spawn`, which has to await.
-                AppEffect::Spawn => {}
+                AppEffect::Spawn | AppEffect::SpawnReleaseCommand => {}
                 AppEffect::RecordPass { warms_up } => {
                     app.record_pass();
                     app.launcher.record_pass(warms_up);
@@ -150,8 +151,20 @@ impl<'a> Driver<'a> {
         } else if *app.location.borrow() == AppLocation::Here {
             self.set_location(AppLocation::Nowhere);
         }
+        app.access.send_if_modified(|last| std::mem::replace(last, machine.proxy_access()) != *last);
+        // The release command and the app must be of the release that the preparation has found.
+        let is_before_app = match machine.phase() {
+            AppPhase::Starting => self.start.process.is_none(),
+            phase => matches!(phase, AppPhase::Preparing | AppPhase::Releasing),
+        };
+        app.launcher.hold_release(is_before_app && app.args.release_command.is_some());
+        if self.start.process.is_none() {
+            self.variables_hash.clone_from(&app.launcher.deployed.borrow().variables_hash);
+        }
         self.update_report(|report| {
             report.phase = Some(machine.phase());
+            report.trial = machine.trial();
+            report.variables_digest = self.variables_hash.as_ref().and_then(|hash| app.digest(hash));
             report.responds = machine.responds();
             report.has_failed_to_start = machine.has_failed_to_start();
             report.had_start_errors = machine.had_start_errors();
@@ -167,7 +180,9 @@ impl<'a> Driver<'a> {
 
     fn raise_overdue(&self) -> RaisedFault {
         let missing = self.start.process.as_ref().and_then(RunningApp::missing_listener);
-        let problem = match self.start.failure.as_deref().or(missing) {
+        let command =
+            (self.machine.phase() == AppPhase::Releasing).then_some("its release command hasn't ended");
+        let problem = match self.start.failure.as_deref().or(missing).or(command) {
             Some(why) => format!("it isn't ready after {OVERDUE_AFTER:?} ({why})"),
             None => format!("it isn't ready after {OVERDUE_AFTER:?}"),
         };
@@ -197,24 +212,39 @@ impl<'a> Driver<'a> {
         }
     }
 
-    pub(super) async fn spawn(&mut self) {
-        let app = self.app;
-        let (end, ended) = oneshot::channel();
+    async fn begin_scan(&mut self) {
+        let (app, (end, ended)) = (self.app, oneshot::channel());
         let mut scan: Task<'a, ()> =
             Box::pin(app.monitor.observe(app.report, async move { _ = ended.await }));
         // The scan reads the clock when it is first polled.
         poll_fn(|context| Poll::Ready(_ = scan.as_mut().poll(context))).await;
         self.start.scan = Some((end, scan));
-        match RunningApp::spawn(app.args, &app.launcher, self.start.claim) {
+    }
+
+    /// Starts the process of the current phase.
+    pub(super) async fn spawn(&mut self) {
+        let app = self.app;
+        let kind = if self.machine.phase() == AppPhase::Releasing {
+            note!("running the release command of {}", app.name);
+            ProcessKind::ReleaseCommand
+        } else {
+            self.begin_scan().await;
+            ProcessKind::Main
+        };
+        match RunningApp::spawn(app.args, &app.launcher, kind, self.start.claim) {
             Ok(process) => {
+                self.start.began.get_or_insert(process.began);
                 self.start.process = Some(process);
-                self.start.probes = ProbeHistory::new(app.launcher.warms_up());
-                self.update_report(|report| report.since = Some(unix_millis()));
-                self.probe(Duration::ZERO);
+                self.update_report(|report| report.since = report.since.or(Some(unix_millis())));
+                if kind == ProcessKind::Main {
+                    self.start.probes = ProbeHistory::new(app.launcher.warms_up());
+                    self.probe(Duration::ZERO);
+                }
                 let DeploymentState { deploys, is_pinned, .. } = *app.launcher.deployed.borrow();
                 self.step(AppEvent::Spawned(SpawnedApp { deploys, is_pinned, has_served: app.has_served() }));
             }
             Err(error) => {
+                self.update_report(|report| report.since = None);
                 self.fail(error);
                 self.step(AppEvent::Exited(AppExit::Stopped(Ending::Failed)));
             }

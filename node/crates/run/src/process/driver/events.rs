@@ -1,6 +1,7 @@
 //! Turns signals, the claim's states, the node's summaries, the results of tasks and the app's exit into events.
 
 use super::{Driver, HANDOVER_DELAY, TaskResult, ending_of, notify_standby};
+use crate::process::app::Preparation;
 use crate::process::signals::as_stop_signal;
 use crate::process::state::exit_code;
 use crate::system::systemd;
@@ -35,7 +36,9 @@ impl Driver<'_> {
     }
 
     pub(super) fn on_signal(&mut self, number: i32) {
-        match (&mut self.start.process, as_stop_signal(number)) {
+        // A reload must not end a migration.
+        let is_app = self.machine.phase() != AppPhase::Releasing;
+        match (self.start.process.as_mut().filter(|_| is_app), as_stop_signal(number)) {
             // Only the app knows whether other signals stop it.
             (Some(process), signal) if signal != Some(Signal::SIGTERM) => process.forward(number),
             // `systemctl reload` on a standby.
@@ -91,7 +94,7 @@ impl Driver<'_> {
         self.app.proxy.set_moving(placement.target != Whereabouts::Nowhere);
         if let Some((cause, reason)) = placement.why_leave()
             && self.start.claim.is_some()
-            && self.machine.phase().serves()
+            && (self.machine.phase().serves() || self.machine.phase().is_starting())
         {
             (self.start.cause, self.start.reason) = (cause, Some(reason.into()));
         }
@@ -106,7 +109,8 @@ impl Driver<'_> {
         }
         let is_vacant = self.held_at.elapsed() >= HANDOVER_DELAY;
         let deploys = self.app.launcher.deployed.borrow().deploys;
-        self.step(AppEvent::Observed(AppObservation::new(&placement, is_vacant, deploys)));
+        let observation = AppObservation::new(&placement, is_vacant, self.app.has_passed_release(), deploys);
+        self.step(AppEvent::Observed(observation));
     }
 
     pub(super) fn end_round(&mut self) {
@@ -128,9 +132,9 @@ impl Driver<'_> {
                 }
                 result.is_ok()
             }
-            TaskResult::Prepared(Ok(server)) => {
-                self.start.flush_server = server.or(self.start.flush_server.take());
-                true
+            TaskResult::Prepared(Ok(Preparation { flush_server, needs_command })) => {
+                self.start.flush_server = flush_server.or(self.start.flush_server.take());
+                return self.step(AppEvent::Prepared { needs_command });
             }
             TaskResult::Prepared(Err(error)) => {
                 self.start.reason = Some(format!("can't start: {}", files::describe(&error)));
@@ -161,6 +165,12 @@ impl Driver<'_> {
         // The exit may have been noticed first.
         self.on_kill();
         let Some(process) = self.start.process.take() else { return };
+        if self.machine.phase() == AppPhase::Releasing {
+            if status.success() {
+                return self.step(AppEvent::ReleaseCommandPassed);
+            }
+            self.start.reason = Some(format!("its release command has failed ({status})"));
+        }
         (self.start.status, self.start.uptime) = (Some(status), process.began.elapsed());
         (self.start.unproven, self.start.other_listener) = (None, None);
         self.app.guards.iter().for_each(|guard| guard.reset(guard.is_strict()));

@@ -1,0 +1,243 @@
+//! A release is tried before it is trusted: its release command, its workers, and the probes of `--release`.
+
+use super::*;
+
+/// Records its release in the database, and leaves a process behind. The file `bad-migration` makes it fail.
+const MIGRATE: &str = r#"test ! -e bad-migration || exit 4
+    sleep 600 &
+    while test -e slow-migration; do sleep 0.1; done
+    sqlite3 -cmd '.timeout 60000' app.db "CREATE TABLE IF NOT EXISTS migrations(release);
+        INSERT INTO migrations VALUES ('$(basename "$(pwd -P)")')""#;
+/// Exits a second after its start if its release has the file `bad-worker`.
+const FRAGILE_WORKER: &str =
+    r#"basename "$(pwd -P)" >../worker; sleep 1; test ! -e bad-worker && exec sleep 600"#;
+
+impl Site {
+    /// The releases whose command has run, in that order.
+    fn migrations(&self) -> Value {
+        let query = "SELECT%20group_concat(release)%20FROM%20migrations";
+        let path = format!("/db/query?db=app&level=strong&q={query}");
+        get(&self.test.node(1).http, &path).json()["results"][0]["values"][0][0].take()
+    }
+
+    fn switch_all(&self, release: &str, files: &[&str]) {
+        self.commands.keys().for_each(|node| self.switch(*node, release, files));
+    }
+
+    /// Replaces a machine's `quire run` by one with this `--release`, as a platform replaces a container.
+    fn replace(&mut self, node: u64, release: &str) {
+        if self.commands.contains_key(&node) {
+            self.end(node, Signal::SIGTERM);
+        }
+        self.start_web(node, &["--restart", "--release", release]);
+    }
+
+    /// Whether a machine passes `/readyz?app`, and a probe of the app's port.
+    fn probes(&self, node: u64) -> [bool; 2] {
+        [(self.test.node(node).http.clone(), "/readyz?app"), (self.listen(node), "/")].map(
+            |(address, path)| http::request(&address, "GET", path, &[], b"").is_ok_and(|it| it.status == 200),
+        )
+    }
+
+    fn wait_probes(&self, node: u64) {
+        self.wait("the probes", || self.probes(node) == [true; 2]);
+    }
+
+    /// Three machines that have started at once with the release `v1`. The app runs on the first.
+    fn with_images(mut self) -> Site {
+        (1..=3).for_each(|node| self.replace(node, "v1"));
+        (1..=3).for_each(|node| self.wait_probes(node));
+        quire_json(&self.app_command(&["move", "web", "--to", "1"]));
+        self
+    }
+
+    fn all_starts(&self) -> usize {
+        (1..=3).map(|node| self.starts_on(node)).sum()
+    }
+}
+
+/// Regression: a migration on a standby did nothing, and the new release then served on the old schema.
+#[test]
+fn the_release_command_runs_before_the_first_start_of_a_release() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::with_linked(2, &["--release-command", MIGRATE]);
+    assert_eq!(site.migrations(), "v1");
+    under_load(&mut site, |site| {
+        site.switch_all("v2", &[]);
+        assert_eq!(quire_json(&site.app_command(&["move", "web"]))["release"], "v2");
+        assert_eq!(site.migrations(), "v1,v2");
+
+        site.switch_all("v3", &["bad-migration"]);
+        let error = quire_fails(&site.app_command(&["move", "web"]));
+        let expected = "its release command has failed (exit status: 4). It serves on node 2 again";
+        assert!(error.contains(expected), "{error}");
+        assert_eq!(site.starts_on(1), 1);
+    });
+
+    // Neither that return nor a failover to a release that has passed runs it.
+    site.switch_all("v2", &[]);
+    site.expect("ok", "", json!({ "ready": ["1"] }));
+    site.end(2, Signal::SIGKILL);
+    assert!(site.responder().starts_with("1 "));
+    assert_eq!(site.migrations(), "v1,v2");
+}
+
+#[test]
+fn a_link_that_is_switched_during_the_release_command_waits_for_the_next_start() {
+    if !have_app() {
+        return;
+    }
+    let site = Site::with_linked(2, &["--release-command", MIGRATE]);
+    site.switch_all("v2", &["slow-migration"]);
+    std::thread::scope(|scope| {
+        let moved = scope.spawn(|| quire_json(&site.app_command(&["move", "web"])));
+        site.wait("the command", || site.commands[&2].stderr_text().contains("running the release command"));
+        site.switch_all("v3", &[]);
+        // The first machine polls its link as often as the second.
+        site.expect("warning", "", json!({ "releases": { "1": "v3", "2": "v2" } }));
+        site.switch(1, "v4", &[]);
+        site.expect("warning", "", json!({ "releases": { "1": "v4", "2": "v2" } }));
+        fs::remove_file(site.file(2, "v2/slow-migration")).unwrap();
+        assert_eq!(moved.join().unwrap()["release"], "v2");
+    });
+    assert_eq!(site.migrations(), "v1,v2");
+}
+
+#[test]
+fn without_a_release_the_command_runs_before_each_start() {
+    let mut site = Site::new(1);
+    let command = r#"["sh", "-c", "echo command >>log"]"#;
+    let app = ["sh", "-c", "echo app >>log; test $(wc -l <log) -gt 2 && exec sleep 600"];
+    site.start(1, &["--single=shop", "--restart", "--release-command", command], &app);
+    site.wait_text(1, "log", "command\napp\ncommand\napp");
+}
+
+/// Regression: the move succeeded, and the worker then crash-looped.
+#[test]
+fn a_move_goes_back_if_a_worker_fails() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::with_releases();
+    let flags = ["--with", "web", "--app", "web.mail", "--restart"];
+    let _workers = [1, 2].map(|node| site.spawn_in_release(node, &flags, &["sh", "-c", FRAGILE_WORKER]));
+    site.wait_text(1, "worker", "v1");
+    site.wait("the other worker", || site.commands[&2].stderr_text().matches("standing by").count() == 2);
+    fs::remove_file(site.file(1, "worker")).unwrap();
+    under_load(&mut site, |site| {
+        site.switch_all("v2", &["bad-worker"]);
+        let error = quire_fails(&site.app_command(&["move", "web"]));
+        assert!(
+            error.contains("its worker web.mail has failed (exit status: 1). It serves on node 1"),
+            "{error}"
+        );
+    });
+    site.wait_text(1, "worker", "v1");
+
+    // The timeout is the app's, and doesn't count the time for which the worker must run.
+    site.switch_all("v3", &[]);
+    assert_eq!(quire_json(&site.app_command(&["move", "web", "--timeout", "12"]))["to"], "2");
+    site.wait_text(2, "worker", "v3");
+}
+
+/// Regression: the standby that asked first got the app, with an old release or an old secret.
+#[test]
+fn a_failover_prefers_the_release_and_the_variables_that_ran_last() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::with_linked(3, &[]);
+    site.switch(2, "v2", &[]);
+    fs::write(site.file(3, "env"), "COLOR=blue").unwrap();
+    site.expect_hint("on node 2: it has release v2, but the active machine runs v1", true);
+    site.expect_hint("on node 3: its variables differ", true);
+    let status = quire(&["status", "--json", "--http-addr", &site.test.node(1).http]).stdout;
+    assert!(!String::from_utf8(status).unwrap().contains("blue"));
+
+    site.end(1, Signal::SIGTERM);
+    site.start_release(1);
+    site.expect("ok", "", json!({ "node": "3", "state": "running", "ready": ["1", "2"] }));
+
+    site.switch(2, "v1", &[]);
+    fs::write(site.file(2, "env"), "COLOR=blue").unwrap();
+    site.expect_hint("on node 1: its variables differ", true);
+    site.expect_hint("on node 2: it has release", false);
+    site.expect_hint("on node 2: its variables differ", false);
+    site.end(3, Signal::SIGTERM);
+    assert!(site.responder().starts_with("2 "));
+}
+
+#[test]
+fn a_rolling_update_takes_one_move_and_an_old_machine_moves_nothing() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::new(3).with_images();
+    let before = site.all_starts();
+    under_load(&mut site, |site| {
+        for node in [2, 3, 1] {
+            site.replace(node, "v2");
+            site.wait_probes(node);
+        }
+    });
+    site.replace(3, "v1");
+    site.wait_probes(3);
+    site.expect("ok", "", json!({ "node": "2", "releases": { "1": "v2", "2": "v2", "3": "v1" } }));
+    assert_eq!(site.all_starts(), before + 1);
+}
+
+/// Regression: each standby passed its probes without having run its image, until the app was down.
+#[test]
+fn a_broken_release_passes_no_probe_and_is_tried_once() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::new(3).with_images();
+    let before = site.starts_on(2);
+    site.end(2, Signal::SIGTERM);
+    fs::write(site.file(2, "sick"), "").unwrap();
+    under_load(&mut site, |site| {
+        site.replace(2, "v2");
+        site.wait("the return", || {
+            assert_eq!(site.probes(2), [false; 2]);
+            let app = &get(&site.test.node(1).http, "/nodes?ver=2&details").json()["apps"][0];
+            app["failed_starts"] == json!(["2"]) && app["node"] == "1" && app["moving_to"].is_null()
+        });
+    });
+    assert!(TcpStream::connect(site.listen(2)).is_err());
+    assert!(get(&site.test.node(2).http, "/readyz?app").body.contains("[-]app web has failed to start here"));
+    assert_eq!(get(&site.test.node(2).http, "/readyz").status, 200);
+
+    // A failover avoids it too.
+    site.end(1, Signal::SIGKILL);
+    site.wait("the failover", || get(&site.listen(3), "/").body.starts_with("3 "));
+    assert_eq!(site.starts_on(2), before + 1);
+
+    fs::remove_file(site.file(2, "sick")).unwrap();
+    site.replace(2, "v3");
+    site.wait_probes(2);
+    assert!(get(&site.listen(3), "/").body.starts_with("2 "));
+}
+
+for_each_release!(from_6f477f4 = "6f477f4": an_update_finishes_under_a_leader_that_records_no_releases);
+
+fn an_update_finishes_under_a_leader_that_records_no_releases(released: &Programs) {
+    let mut test = TestCluster::prepare(3, &[]);
+    test.node_mut(3).program.clone_from(&released.quire);
+    test.cluster.start().unwrap();
+    let mut site = Site { commands: BTreeMap::new(), test, ip: unique_loopback_address() };
+    site.test.make_leader(3);
+    for (node, text) in [(3, "has started"), (1, "standing by"), (2, "standing by")] {
+        site.start_web(node, &[]);
+        site.wait(text, || site.commands[&node].stderr_text().contains(text));
+    }
+    for node in [1, 2] {
+        site.replace(node, "v2");
+        site.wait_probes(node);
+    }
+    // Its node can't try a release, so this runner serves clients as it always has.
+    site.replace(3, "v2");
+    site.wait("its proxy", || site.probes(3)[1]);
+}
