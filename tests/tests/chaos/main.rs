@@ -5,7 +5,7 @@
 use quire_tests::chaos::nodes::PIPELINED_SEED;
 use quire_tests::chaos::plan::{Fault, Step, Target};
 use quire_tests::chaos::run::{Config, run, run_steps};
-use quire_tests::chaos::single::starts::{Defect, Event, Scenario, Scope};
+use quire_tests::chaos::single::starts::{Defect, Event, Image, Scenario, Scope};
 use quire_tests::chaos::verdict::Observers;
 use quire_tests::chaos::{single, wipes};
 use quire_tests::crash::have_app;
@@ -251,6 +251,13 @@ fn a_failed_deploy_returns_to_its_release_and_variables() {
 #[test]
 fn a_slow_start_fails_neither_the_status_nor_a_request() {
     starts_follow_the_rules(&[Scenario(Defect::Slow, Scope::Release, Event::Reboot)]);
+}
+
+#[test]
+fn a_rolling_update_stops_at_a_broken_image_and_finishes_with_a_sound_one() {
+    a_light_app_survives(
+        &[Image::FailingCommand, Image::Defective(Defect::Errors)].map(single::plan::Fault::Update),
+    );
 }
 
 const LOST_QUORUM: single::plan::Fault = single::plan::Fault::LostQuorum(single::plan::Target::Leader);

@@ -1,4 +1,4 @@
-"""Makes a start exit, respond with errors, or take long, as its machine, release or variables say (starts.rs)."""
+"""Makes a start exit, respond with errors, or take long, as its machine, release, variables or image say (starts.rs)."""
 
 import contextlib
 import os
@@ -23,7 +23,7 @@ class Start:
         with contextlib.suppress(FileNotFoundError):
             (top / "next-defect").rename(self.machine_file)
         self.machine_defect = read(self.machine_file)
-        self.deployed_defect = read(Path("defect")) or os.environ.get("DEFECT", "")
+        self.deployed_defect = read(Path("defect")) or os.environ.get("DEFECT") or os.environ.get("IMAGE_DEFECT", "")
         self.began = time.monotonic()
         if "exits" in (self.machine_defect, self.deployed_defect):
             sys.exit(3)

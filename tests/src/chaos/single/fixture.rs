@@ -5,6 +5,7 @@ mod deployment;
 mod operations;
 mod processes;
 mod starts;
+mod updates;
 mod witness;
 
 use super::super::links::Link;
@@ -17,7 +18,7 @@ use super::overlap::{LIFETIMES, Pause};
 use super::plan::{Fault, FaultDuration, Part, Step, Target};
 use super::power::{FORMAT_1_STATE, Snapshot, with_boot_id};
 use super::rollback::{Point, Rollback};
-use super::starts::{Defect, Scope};
+use super::starts::{Defect, Image, Scope};
 use super::uploads::Uploads;
 use super::{DATABASE, files, ticks};
 use crate::hosts::skip;
@@ -125,6 +126,8 @@ pub struct Fixture {
     /// What each machine has written back of the app's directory.
     synced: BTreeMap<u64, Snapshot>,
     commands: BTreeMap<u64, Standby>,
+    /// Each machine's `--release` and its image, from the first rolling update on.
+    images: BTreeMap<u64, (String, Image)>,
     /// The machines whose command is upgraded. The others have the program that the nodes began with.
     upgraded: BTreeSet<u64>,
     /// Whether that program is 0.3.0, which has format 1 of the files, and neither health checks nor moves.
@@ -177,6 +180,7 @@ impl Fixture {
             can_reboot,
             synced: BTreeMap::new(),
             commands: BTreeMap::new(),
+            images: BTreeMap::new(),
             upgraded: BTreeSet::new(),
             began_on_0_3: String::from_utf8_lossy(&version).contains(" 0.3."),
             stopping: BTreeSet::new(),
@@ -237,6 +241,10 @@ impl Fixture {
         let prefix = self.service_prefix(id)?;
         let mut service = Command::new(&prefix[0]);
         service.args(&prefix[1..]).arg(program);
+        if let Some((release, image)) = self.images.get(&id) {
+            service.env("QUIRE_RELEASE", release).env("IMAGE_DEFECT", image.defect());
+            arguments.extend(["--release-command", updates::RELEASE_COMMAND]);
+        }
         let start = || Standby::with_command(service, node, &arguments, &app);
         let before = std::fs::read_to_string(node.dir.with_extension("app").join("errors"));
         let before = before.map_or(0, |output| output.len());
@@ -480,6 +488,7 @@ impl Fixture {
             Fault::Break(target) => std::fs::write(self.app_file(resolve(target)?, BROKEN)?, "")?,
             Fault::NextStart(defect) => self.add_defect(defect, Scope::NextMachine, active)?,
             Fault::Start(scenario) => self.run_scenario(scenario)?,
+            Fault::Update(image) => self.run_update(image)?,
             Fault::Freeze => self.freeze()?,
             Fault::Upgrade(id, part) => self.upgrade(id, part)?,
             Fault::KillAfterUpload(role) => self.kill_after_upload(active, role)?,

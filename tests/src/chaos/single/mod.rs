@@ -5,7 +5,7 @@
 //!
 //! Otherwise the app also has a child without an environment, a worker and jobs, whose [`uploads`] must keep their rows and
 //! files. No two instances [`overlap`]. Paths are added, and a revert or a restore causes a [`rollback`]. Machines
-//! and releases differ in how the app [`starts`].
+//! and releases differ in how the app [`starts`], and rolling updates bring sound and broken images.
 //!
 //! A [`pair`] with a witness has a schedule of its own.
 

@@ -2,7 +2,7 @@
 //! resolved at injection.
 
 use super::super::plan::{self, Bag};
-use super::starts::{Defect, Scenario};
+use super::starts::{Defect, Image, Scenario};
 use quire_raft::rng::Rng;
 use std::time::Duration;
 
@@ -89,6 +89,8 @@ pub enum Fault {
     NextStart(Defect),
     /// A start with a defect and no other fault, which must follow [the rules](super::starts).
     Start(Scenario),
+    /// A rolling update with `--release` to this image, and to a sound one if it has a defect. The machines keep that flag.
+    Update(Image),
     /// SIGSTOP of the app, until its health check has ended it.
     Freeze,
     /// Restarts the node with this id, its command, or both, with the current build.
@@ -141,6 +143,8 @@ impl Fault {
             Fault::Start(Scenario(Defect::Exits, ..)) => "start that exits",
             Fault::Start(Scenario(Defect::Errors, ..)) => "start that responds with 500",
             Fault::Start(Scenario(Defect::Slow, ..)) => "slow start",
+            Fault::Update(image) if image.works() => "rolling update",
+            Fault::Update(_) => "rolling update to a broken release",
             Fault::Freeze => "frozen app",
             Fault::Upgrade(_, Part::Node) => "upgrade of a node",
             Fault::Upgrade(_, Part::Machine) => "upgrade of a machine",
@@ -179,6 +183,7 @@ impl Fault {
             | Fault::Restore
             | Fault::LostQuorum(_)
             | Fault::DeadApp
+            | Fault::Update(_)
             | Fault::Start(_) => 9,
             Fault::Stall(..) => 10,
             Fault::Store(_) | Fault::CutStore(_) => 11,
@@ -252,8 +257,17 @@ fn exclusive_kinds(rng: &mut Rng) -> Vec<Fault> {
     let starts = Vec::from_iter(Scenario::sample(rng).into_iter().map(Fault::Start));
     let survivor = rng.pick(&[Target::Active, Target::Leader, Target::Standby(0)]);
     let outages = [Fault::LostQuorum(survivor), Fault::DeadApp];
-    [&reverts[..], &kills, &outages, &starts, &[true, false].map(Fault::AddPaths), &[Fault::Restore; 2]]
-        .concat()
+    let updates = Image::ALL.map(Fault::Update);
+    [
+        &reverts[..],
+        &kills,
+        &outages,
+        &starts,
+        &updates,
+        &[true, false].map(Fault::AddPaths),
+        &[Fault::Restore; 2],
+    ]
+    .concat()
 }
 
 /// Endless steps of the faults that can be combined.
@@ -353,12 +367,12 @@ mod tests {
 
     #[test]
     fn the_seed_determines_a_schedule_with_every_kind() {
-        let steps = |seed| plan(seed).take(100).collect::<Vec<_>>();
+        let steps = |seed| plan(seed).take(130).collect::<Vec<_>>();
         assert_eq!(steps(1), steps(1));
         assert_ne!(steps(1), steps(2));
         let steps = steps(1);
         let kinds: BTreeSet<_> = steps.iter().flat_map(|step| &step.faults).map(Fault::kind).collect();
-        assert_eq!(kinds.len(), 35, "{kinds:?}");
+        assert_eq!(kinds.len(), 37, "{kinds:?}");
         assert!(steps.iter().any(|step| step.duration == FaultDuration::UntilMoved));
     }
 }

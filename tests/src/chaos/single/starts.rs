@@ -47,6 +47,42 @@ impl Defect {
     }
 }
 
+/// What a rolling update brings. `fixture/updates.rs` runs it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Image {
+    /// It works.
+    Sound,
+    /// Its release command fails.
+    FailingCommand,
+    /// Its app has this defect.
+    Defective(Defect),
+}
+
+impl Image {
+    /// Each of them.
+    pub const ALL: [Image; 5] = [
+        Image::Sound,
+        Image::FailingCommand,
+        Image::Defective(Defect::Exits),
+        Image::Defective(Defect::Errors),
+        Image::Defective(Defect::Slow),
+    ];
+
+    /// Whether its start passes.
+    pub fn works(self) -> bool {
+        matches!(self, Image::Sound | Image::Defective(Defect::Slow))
+    }
+
+    /// The name of its defect, for the app and its release command.
+    pub fn defect(self) -> &'static str {
+        match self {
+            Image::Sound => "",
+            Image::FailingCommand => "command",
+            Image::Defective(defect) => defect.name(),
+        }
+    }
+}
+
 /// What has the defect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
