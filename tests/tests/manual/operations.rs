@@ -214,10 +214,10 @@ fn routine_tasks_work_as_printed() {
     any.try_run("curl -fsS localhost:4001/console/").unwrap_err();
 
     let [standbys @ .., old] = active_last(&nodes);
-    guides.follow("Deploy with a migration", &nodes);
-    guides.follow("Deploy with a migration", [old]);
-    guides.follow("Deploy with a migration", standbys);
-    guides.follow("Deploy with a migration", [old]);
+    guides.follow("Deploy in place", &nodes);
+    guides.follow("Deploy in place", [old]);
+    guides.follow("Deploy in place", standbys);
+    guides.follow("Deploy in place", [old]);
     wait_healthy(any, 3);
     old.run("cmp new/shop /srv/shop/shop");
     assert_eq!(order(any, "milk"), "v2 tea milk");
@@ -336,10 +336,10 @@ fn a_deployment_that_does_not_start_moves_back() {
     let nodes = site.start_cluster();
     nodes.iter().for_each(|node| drop(node.run("sed -i 's/serve_forever/missing/' new/shop")));
     let [standbys @ .., old] = active_last(&nodes);
-    guides.follow("Deploy with a migration", &nodes);
-    guides.follow("Deploy with a migration", [old]);
-    guides.follow("Deploy with a migration", standbys);
-    old.try_run(&guides.take("Deploy with a migration")).unwrap_err();
+    guides.follow("Deploy in place", &nodes);
+    guides.follow("Deploy in place", [old]);
+    guides.follow("Deploy in place", standbys);
+    old.try_run(&guides.take("Deploy in place")).unwrap_err();
     wait("the old version", || old.try_run("curl -fs localhost:8080").is_ok_and(|it| it == "v1 tea"))
         .unwrap();
 }
