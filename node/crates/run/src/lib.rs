@@ -75,14 +75,9 @@ const LINK_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub fn run(args: &RunConfig, workers: &[WorkerCommand], config: &Config) -> anyhow::Result<ExitCode> {
     process::deployment::record_initial();
     process::deployment::enter_pinned(args, &config.data_dir);
-    let mut default = args.replaced_data_dir.as_deref();
-    // The checks follow the app's links.
-    if let Some(default) = default.take_if(|default| volume::links_into(args, default)) {
-        volume::link_default(config, default)?;
-    }
     preflight::check(args, workers, config)?;
     preflight::create_directories(args, config)?;
-    if let Some(default) = default {
+    if let Some(default) = &args.replaced_data_dir {
         volume::link_default(config, default)?;
     }
     let _hint = volume::warn_if_ephemeral(args, &config.data_dir);

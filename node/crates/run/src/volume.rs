@@ -5,8 +5,7 @@
 //! default place leads other commands there. The next container finds the node by the same paths, and links it again.
 //!
 //! A node may also be disposable on purpose, if each container restores the archive or joins the cluster again. A stale node on the
-//! volume would break that, so the default stays for flags that ask for a restore. It also stays for paths that already
-//! link to it, if an archive or a cluster can give a new node their data.
+//! volume would break that, so the default stays for such flags, and for paths that already link to it.
 
 use crate::cluster::volume_access::DIRECTORY_NAME;
 use crate::config::RunConfig;
@@ -65,8 +64,7 @@ pub fn data_dir_on_volume(args: &RunConfig, node: &NodeArgs, default: &Path) -> 
     if let Some(node) = existing.find(|node| may_exist(&node.join("db"))) {
         return Some(node);
     }
-    let restores = node.archive_takeover || node.restore_from.is_some();
-    if restores || has_data_elsewhere(node) && links_into(args, default) {
+    if node.archive_takeover || node.restore_from.is_some() || links_into(args, default) {
         return None;
     }
     let is_writable = |directory: &&PathBuf| {
@@ -80,18 +78,12 @@ fn is_empty(directory: &Path) -> bool {
     directory.read_dir().map_or_else(|_| !may_exist(directory), |mut all| all.next().is_none())
 }
 
-/// Whether a new node with these flags could get the data from an archive or a cluster.
-fn has_data_elsewhere(node: &NodeArgs) -> bool {
-    node.archive.is_some() || !node.join.is_empty() || node.join_file.is_some()
-}
-
 /// Whether the directory has a stopped node without databases, an archive or other members. A `quire run` without paths leaves
 /// such a node, as when an entry point runs it before the app.
 fn has_unused_node(node: &NodeArgs, directory: &Path) -> bool {
+    let is_alone = node.archive.is_none() && node.join.is_empty() && node.join_file.is_none();
     // A node that others can reach records its address.
-    if has_data_elsewhere(node)
-        || ["archive", "raft-addr"].iter().any(|name| may_exist(&directory.join(name)))
-    {
+    if !is_alone || ["archive", "raft-addr"].iter().any(|name| may_exist(&directory.join(name))) {
         return false;
     }
     let Ok(mut files) = directory.join("db").read_dir() else { return false };
@@ -101,7 +93,7 @@ fn has_unused_node(node: &NodeArgs, directory: &Path) -> bool {
 }
 
 /// Whether one of the app's paths links into a node's directory, which may not exist.
-pub(crate) fn links_into(args: &RunConfig, data_dir: &Path) -> bool {
+fn links_into(args: &RunConfig, data_dir: &Path) -> bool {
     let data_dir = resolve(data_dir);
     let leads_there = |path: &Path| resolve(path).starts_with(&data_dir);
     let mut below = args.dir.iter().flat_map(WalkDir::new).flatten();

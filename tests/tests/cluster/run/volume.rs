@@ -186,7 +186,10 @@ fn a_disposable_node_stays_in_the_container() {
             printed(&second) == "2" && String::from_utf8_lossy(&second.stderr).contains("tmpfs"),
             "{second:?}"
         );
-        // The links alone keep it there.
+        // The links alone keep it there. Regression: a task without the archive's flags left an empty node on the volume, which
+        // all later containers then used.
+        container.replace();
+        container.run(&format!("--single=shop {paths}"), "true");
         container.replace();
         assert_eq!(printed(&container.run(&flags, COUNT)), "2");
         assert!(
@@ -197,20 +200,6 @@ fn a_disposable_node_stays_in_the_container() {
             !container.volume.join("storage/.quire").exists() && !container.volume.join(".quire").exists()
         );
     }
-}
-
-/// Regression: the link of an earlier container kept the node in each later one, which started empty.
-#[test]
-fn a_link_to_a_lost_node_keeps_no_node_in_the_container() {
-    let Some(mut container) = Container::new() else { return };
-    let database = container.volume.join("storage/app.db");
-    fs::remove_file(&database).unwrap();
-    std::os::unix::fs::symlink(container.default_dir().join("db/app.db"), &database).unwrap();
-    for script in ["sqlite3 storage/app.db 'CREATE TABLE t(a)'", INSERT] {
-        printed(&container.run("--db storage/app.db", script));
-        container.replace();
-    }
-    assert_eq!(printed(&container.run("--db storage/app.db", COUNT)), "1");
 }
 
 #[test]
