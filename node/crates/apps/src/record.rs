@@ -6,7 +6,7 @@
 
 mod moves;
 
-pub use moves::{AppMove, AppRunners, MoveEnd, MoveKind, MoveStage, MoveTimes, WORKER_UPTIME};
+pub use moves::{AppMove, AppRunners, FormerWorkers, MoveEnd, MoveKind, MoveStage, MoveTimes, WORKER_UPTIME};
 
 use super::data::AppData;
 use super::revert::{AppRevert, FinishedRevert};

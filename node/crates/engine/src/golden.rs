@@ -584,7 +584,7 @@ fn golden_app_with_unreplicated_files() {
 #[test]
 fn golden_releases_of_an_app() {
     use crate::cluster::AppRequest;
-    use quire_node_apps::record::{AppMove, AppRecord, MoveEnd, MoveKind, MoveStage};
+    use quire_node_apps::record::{AppMove, AppRecord, FormerWorkers, MoveEnd, MoveKind, MoveStage};
     use quire_node_apps::release::{ReleaseDifference, ReleaseId};
     let passed = ReleaseId { release: Some("v2".into()), variables: Some("0123456789abcdef".into()) };
     let trial =
@@ -607,7 +607,7 @@ fn golden_releases_of_an_app() {
 
     let [from, to] = [2, 3].map(|node| MoveEnd { node, failures: 1 });
     let last_move = AppMove {
-        workers: ["shop.mail".into()].into(),
+        workers: Some(FormerWorkers { has_sound: true, failing: ["shop.mail".into()].into() }),
         stage: MoveStage::Done,
         error: Some("why".into()),
         returned: Some(Ok(())),

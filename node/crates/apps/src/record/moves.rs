@@ -1,8 +1,8 @@
 //! The stages of a move, and what ends each.
 //!
 //! A move succeeds once the app has passed its start on the new node, and its workers have then run there for
-//! [`WORKER_UPTIME`]. The app serves meanwhile. A worker counts if it was sound on the old node, and has a runner on the new one:
-//! so neither a worker that was broken before nor one that the release has removed blocks a deploy.
+//! [`WORKER_UPTIME`]. The app serves meanwhile. Each worker with a runner on the new node counts, unless it was failing on the old
+//! one. So neither a worker that was broken before nor one that the release has removed blocks a deploy.
 
 use crate::release::StartOrigin;
 use crate::{AppPhase, Ending, ExitRecord, NodeApps, RunReport, elapsed};
@@ -31,9 +31,9 @@ pub struct AppMove {
     /// Whether it also goes back if the app responds with errors. A leader of 0.4.0 ignores this key.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fails_fast: bool,
-    /// The workers that were sound before. A leader up to 0.6.0 drops this key.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub workers: BTreeSet<String>,
+    /// `None` if the move doesn't wait for workers. A leader up to 0.6.0 drops this key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub workers: Option<FormerWorkers>,
     /// How far the move is.
     pub stage: MoveStage,
     /// Why it has failed.
@@ -41,6 +41,16 @@ pub struct AppMove {
     /// Whether the app has then passed its start on the old node, or why not. A leader up to 0.6.0 doesn't say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub returned: Option<Result<(), String>>,
+}
+
+/// The app's workers before a move.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FormerWorkers {
+    /// Whether any was sound. The move then waits even if the new node has none yet: in a new container, they connect late.
+    pub has_sound: bool,
+    /// The names of the others.
+    pub failing: BTreeSet<String>,
 }
 
 /// A node of a move.
@@ -121,16 +131,18 @@ impl AppRunners {
         Some(AppRunners { primary, workers, time: node.time })
     }
 
-    /// The names of the workers that aren't known to fail. One may still be waiting for an app that has just started.
-    pub fn sound_workers(&self) -> BTreeSet<String> {
-        let mut names = BTreeSet::from_iter(self.workers.iter().map(|worker| worker.app.clone()));
+    /// A worker is sound unless it is known to fail. It may still be waiting for an app that has just started.
+    pub fn former_workers(&self) -> FormerWorkers {
+        let mut former = FormerWorkers::default();
         for worker in &self.workers {
             let has_recovered = worker.since.is_some_and(|since| elapsed(since, self.time) >= WORKER_UPTIME);
             if self.failure_of(worker).is_some() && !has_recovered {
-                names.remove(&worker.app);
+                former.failing.insert(worker.app.clone());
+            } else {
+                former.has_sound = true;
             }
         }
-        names
+        former
     }
 
     /// A worker's last failure beside the running app, or that of its runner.
@@ -144,7 +156,7 @@ impl AppRunners {
 impl AppMove {
     /// A move in its first stage, with the default timeout's rules and without workers.
     pub fn new(id: u64, from: MoveEnd, to: MoveEnd, timeout_ms: u64) -> AppMove {
-        let (workers, stage) = (BTreeSet::new(), MoveStage::Out);
+        let (workers, stage) = (None, MoveStage::Out);
         AppMove { id, from, to, timeout_ms, fails_fast: true, workers, stage, error: None, returned: None }
     }
 
@@ -224,7 +236,10 @@ impl AppMove {
         timeout: Duration,
     ) -> Option<Result<(), String>> {
         // An app that has returned has nowhere else to go.
-        if self.workers.is_empty() || self.stage == MoveStage::Back {
+        let Some(former) = self.workers.as_ref().filter(|_| self.stage == MoveStage::Out) else {
+            return Some(Ok(()));
+        };
+        if !former.has_sound && self.workers_on(target).next().is_none() {
             return Some(Ok(()));
         }
         for worker in self.workers_on(target) {
@@ -241,7 +256,9 @@ impl AppMove {
     }
 
     fn workers_on<'a>(&self, target: &'a AppRunners) -> impl Iterator<Item = &'a RunReport> {
-        target.workers.iter().filter(|worker| self.workers.contains(&worker.app))
+        let counts =
+            |worker: &&RunReport| self.workers.as_ref().is_some_and(|it| !it.failing.contains(&worker.app));
+        target.workers.iter().filter(counts)
     }
 
     fn waiting_worker<'a>(&self, target: &'a AppRunners) -> Option<&'a RunReport> {
@@ -276,13 +293,15 @@ mod tests {
             worker("twins", Some(60_000), None),
             worker("twins", None, Some(98_000)),
         ]);
-        assert_eq!(Vec::from_iter(source.sound_workers()), ["recovered", "running", "waiting"]);
+        let failing = ["looping", "twins"].map(String::from).into();
+        assert_eq!(source.former_workers(), FormerWorkers { has_sound: true, failing });
     }
 
     #[test]
-    fn a_move_waits_for_the_workers_that_were_sound() {
+    fn a_move_waits_for_all_workers_but_those_that_were_failing() {
         let [from, to] = [1, 2].map(|node| MoveEnd { node, failures: 0 });
-        let current = AppMove { workers: ["mail".into()].into(), ..AppMove::new(1, from, to, 5000) };
+        let former = FormerWorkers { has_sound: false, failing: ["other".into()].into() };
+        let current = AppMove { workers: Some(former), ..AppMove::new(1, from, to, 5000) };
         let after = |worker, elapsed, uptime| {
             let [elapsed, uptime] = [elapsed, uptime].map(Duration::from_secs);
             let next = current.advance(Some(&runners(vec![worker])), MoveTimes { elapsed, uptime })?;
@@ -290,7 +309,7 @@ mod tests {
         };
         assert_eq!(after(worker("mail", Some(60_000), None), 13, 9), None);
         assert_eq!(after(worker("mail", Some(60_000), Some(APP_SINCE - 1)), 14, 10).unwrap(), "done");
-        assert_eq!(after(worker("other", None, Some(60_000)), 14, 10).unwrap(), "done");
+        assert_eq!(after(worker("other", None, Some(60_000)), 4, 0).unwrap(), "done");
         let failed = after(worker("mail", Some(61_000), Some(60_000)), 4, 1);
         assert_eq!(failed.unwrap(), "its worker mail has failed (exit status: 1)");
         assert_eq!(after(worker("mail", None, None), 34, 0), None);

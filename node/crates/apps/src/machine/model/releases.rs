@@ -5,11 +5,9 @@
 use super::*;
 use crate::claim::StandbyRank;
 use crate::machine::ProxyAccess;
-use crate::record::{AppRecord, AppRunners};
+use crate::record::{AppRecord, AppRunners, FormerWorkers};
 use crate::release::{ReleaseId, ReleaseTrial};
 use crate::{ExitRecord, RunReport};
-
-const WORKER: &str = "worker";
 
 fn name(is_new: bool) -> &'static str {
     if is_new { "new" } else { "old" }
@@ -98,7 +96,7 @@ impl Scenario {
         let [from, to] = [world.holder()?, n].map(|node| MoveEnd { node: node as u64, failures: 0 });
         let mut begun = AppMove::new(0, from, to, 1);
         if self.has_sidecars && self.has(Safeguard::Workers) {
-            begun.workers.insert(WORKER.into());
+            begun.workers = Some(FormerWorkers::default());
         }
         world.last_move = Some(begun);
         Some(())
@@ -107,8 +105,8 @@ impl Scenario {
     /// A broken worker exits within its first seconds.
     pub(super) fn advance_move(&self, world: &mut World, n: usize, times: MoveTimes) -> Option<()> {
         let (host, defect) = (world.hosts[n], self.defect(world, n));
-        let mut worker = RunReport { app: WORKER.into(), ..RunReport::default() };
-        worker.since = host.machine.admits_workers().then_some(0);
+        let mut worker =
+            RunReport { since: host.machine.admits_workers().then_some(0), ..RunReport::default() };
         if defect == Defect::Worker && !times.uptime.is_zero() {
             worker.exits.push(ExitRecord::failure(0, String::new()));
         }

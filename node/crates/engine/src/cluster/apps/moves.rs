@@ -16,7 +16,7 @@ use quire_node_apps::release::ReleaseTrial;
 use quire_node_apps::{AppPhase, RunReport};
 use quire_node_core::faults::FaultCause;
 use quire_raft::NodeId;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -114,9 +114,9 @@ pub(super) async fn begin(
     })?;
     let from = origin.unwrap_or(MoveEnd { node: from, failures: source.primary.failures });
     let workers = match replaced {
-        _ if kind == MoveKind::Removal || to.node == from.node => BTreeSet::new(),
+        _ if kind == MoveKind::Removal || to.node == from.node => None,
         Some(replaced) => replaced.workers.clone(),
-        None => source.sound_workers(),
+        None => Some(source.former_workers()),
     };
     update(node, app, |record| {
         if is_repeated(record) {
