@@ -24,6 +24,15 @@ impl Site {
         self.commands.keys().for_each(|node| self.switch(*node, release, files));
     }
 
+    /// Starts this script as the worker of both machines, and waits until it runs on the first.
+    fn spawn_workers(&self, script: &str) -> [Standby; 2] {
+        let flags = ["--with", "web", "--app", "web.mail", "--restart"];
+        let workers = [1, 2].map(|node| self.spawn_in_release(node, &flags, &["sh", "-c", script]));
+        self.wait_text(1, "worker", "v1");
+        self.wait("the other worker", || self.commands[&2].stderr_text().matches("standing by").count() == 2);
+        workers
+    }
+
     /// Replaces a machine's `quire run` by one with this `--release`, as a platform replaces a container.
     fn replace(&mut self, node: u64, release: &str) {
         if self.commands.contains_key(&node) {
@@ -121,10 +130,7 @@ fn a_move_goes_back_if_a_worker_fails() {
         return;
     }
     let mut site = Site::with_releases();
-    let flags = ["--with", "web", "--app", "web.mail", "--restart"];
-    let _workers = [1, 2].map(|node| site.spawn_in_release(node, &flags, &["sh", "-c", FRAGILE_WORKER]));
-    site.wait_text(1, "worker", "v1");
-    site.wait("the other worker", || site.commands[&2].stderr_text().matches("standing by").count() == 2);
+    let _workers = site.spawn_workers(FRAGILE_WORKER);
     fs::remove_file(site.file(1, "worker")).unwrap();
     under_load(&mut site, |site| {
         site.switch_all("v2", &["bad-worker"]);
@@ -140,6 +146,23 @@ fn a_move_goes_back_if_a_worker_fails() {
     site.switch_all("v3", &[]);
     assert_eq!(quire_json(&site.app_command(&["move", "web", "--timeout", "12"]))["to"], "2");
     site.wait_text(2, "worker", "v3");
+}
+
+/// Regression: it took the app back to the first release, and exited 0.
+#[test]
+fn a_move_while_the_last_one_waits_for_its_workers_is_the_next_deploy() {
+    if !have_app() {
+        return;
+    }
+    let site = Site::with_releases();
+    let _workers = site.spawn_workers(FRAGILE_WORKER);
+    site.switch_all("v2", &[]);
+    std::thread::scope(|scope| {
+        scope.spawn(|| quire(&site.app_command(&["move", "web"])));
+        site.wait_text(2, "worker", "v2");
+        site.switch_all("v3", &[]);
+        assert_eq!(quire_json(&site.app_command(&["move", "web"]))["release"], "v3");
+    });
 }
 
 /// Regression: the standby that asked first got the app, with an old release or an old secret.

@@ -1,7 +1,7 @@
 //! `quire app move`. The leader checks the target and records the move ([`AppMove`]). The holder's runner learns of it
 //! with its next report and leaves, and only the target gets the claim. Whichever node leads then watches the target,
 //! so a move ends even if its caller or the leader is lost. A new leader restarts its timeout. A second move
-//! replaces the first, and returns to the same node if it fails.
+//! replaces the first. Unless the app has passed its start by then, it returns to the first one's node if it fails.
 //!
 //! A runner with an untried `--release` gets the same move, through [`request_trial`].
 
@@ -76,10 +76,20 @@ pub(super) async fn begin(
     if is_repeated(&record) {
         return Ok(PeerResponse::Index(node.dispatched_index()));
     }
-    let replaced = record.last_move.as_ref().filter(|last| last.target().is_some());
-    let origin = replaced.map(|last| last.from);
     let holder = node.claims.table(term).holder(app, clock::now());
     let (from, _) = holder.ok_or_else(|| PeerResponse::Unavailable(format!("{app} runs on no node")))?;
+    let source = runners_on(node, from, app).await;
+    let source = source.filter(|source| source.primary.version.is_some()).ok_or_else(|| {
+        let holder = node.label(from);
+        PeerResponse::Unavailable(format!(
+            "{app} runs on node {holder}, whose node or `quire run` doesn't respond, or is of an earlier version"
+        ))
+    })?;
+    let replaced = record.last_move.as_ref().filter(|last| last.target().is_some());
+    // A move that only waits for its workers isn't taken back, as this one may be the next deploy.
+    let has_arrived =
+        |last: &AppMove| last.to.node == from && source.primary.phase == Some(AppPhase::Healthy);
+    let origin = replaced.filter(|last| !has_arrived(last)).map(|last| last.from);
     let ids = record.nodes.keys().copied().filter(|id| to.is_none() && node.raft().is_responsive(*id));
     let own = record.nodes.contains_key(&node.id()).then(|| node.id()).filter(|_| to.is_none());
     let mut candidates: Vec<NodeId> = ids.chain(own).filter(|id| *id != from).chain(to).collect();
@@ -87,14 +97,7 @@ pub(super) async fn begin(
     candidates.extend(origin.map(|end| end.node).filter(|_| to.is_none()));
     candidates.sort_by_key(|id| (origin.is_none_or(|end| end.node != *id), *id < from, *id));
     candidates.dedup();
-    let runs = join_all(candidates.iter().map(|id| runner_on(node, *id, app)));
-    let (runs, source) = tokio::join!(runs, runners_on(node, from, app));
-    let source = source.filter(|source| source.primary.version.is_some()).ok_or_else(|| {
-        let holder = node.label(from);
-        PeerResponse::Unavailable(format!(
-            "{app} runs on node {holder}, whose node or `quire run` doesn't respond, or is of an earlier version"
-        ))
-    })?;
+    let runs = join_all(candidates.iter().map(|id| runner_on(node, *id, app))).await;
     let admits = |record: &AppRecord| {
         kind != MoveKind::Trial || runs.iter().flatten().any(|run| record.admits_trial(run, &source.primary))
     };
