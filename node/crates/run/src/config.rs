@@ -125,6 +125,9 @@ pub struct RunConfig {
     /// Whether an app's file defines it.
     #[arg(skip)]
     pub is_from_file: bool,
+    /// For a worker: the directory that counts as the target of its release's link.
+    #[arg(skip)]
+    pub kept_release: Option<PathBuf>,
     /// The URL of the node's archive, if it was given.
     #[arg(skip)]
     pub archive: Option<String>,

@@ -82,6 +82,11 @@ fn release_link() -> Option<&'static Path> {
     PATH.as_ref()?.ancestors().find(|path| path.is_symlink())
 }
 
+/// The release that is deployed, if there is such a link.
+pub(super) fn link_target() -> Option<PathBuf> {
+    release_link()?.canonicalize().ok()
+}
+
 /// What changes with each deploy, even one of the same release.
 #[derive(PartialEq)]
 struct DeployStamp {
@@ -95,7 +100,7 @@ fn read_stamp() -> DeployStamp {
     let files = env_file::paths().into_iter().map(|path| path.metadata());
     let found = link.map(Path::symlink_metadata).into_iter().chain(files).flatten();
     let times = found.map(|it| (it.mtime(), it.mtime_nsec())).collect();
-    DeployStamp { target: link.and_then(|link| link.canonicalize().ok()), times }
+    DeployStamp { target: link_target(), times }
 }
 
 /// Where a path would lead if the link had this target.
@@ -179,6 +184,8 @@ pub(super) struct Deployment {
     pin_fault: Option<RaisedFault>,
     /// `None` without `--health`.
     warm_up_file: Option<WarmUpFile>,
+    /// See [`RunConfig::kept_release`].
+    kept: Option<PathBuf>,
     /// For a worker or a job: the pin of its app.
     app_pin: Option<PinnedRelease<AppRelease>>,
     pub state: watch::Sender<DeploymentState>,
@@ -221,6 +228,7 @@ impl Deployment {
                 .health
                 .as_ref()
                 .map(|_| WarmUpFile::new(&identity::describe(args).app, data_dir)),
+            kept: args.kept_release.clone(),
             app_pin,
             state: watch::Sender::new(state),
             former: Vec::new(),
@@ -298,7 +306,8 @@ impl Deployment {
         }
         let read = ENV_FILES.read_again();
         let variables = read.as_ref().unwrap_or(&self.release.variables).clone();
-        let wanted = self.choose(origin, AppRelease { target: self.stamp.target.clone(), variables });
+        let target = self.kept.clone().filter(|kept| kept.is_dir()).or(self.stamp.target.clone());
+        let wanted = self.choose(origin, AppRelease { target, variables });
         self.release.variables = wanted.variables;
         let entered = self.enter_release(wanted.target);
         if let Err(why) = &entered

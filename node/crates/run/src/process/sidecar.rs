@@ -142,14 +142,19 @@ pub(crate) async fn run(args: &RunConfig, app: &str, config: &Config) -> anyhow:
 impl Sidecar<'_> {
     async fn supervise(&self, signals: &mut Signals) -> anyhow::Result<(Ending, u8)> {
         let (is_worker, mut backoff) = (self.args.restart, Duration::ZERO);
+        let (mut args, mut last_instance) = (self.args.clone(), None);
         loop {
             let joined = tokio::select! {
                 signal = signals.next_stop() => return Ok((ending_of(signal), 128 + signal as u8)),
                 joined = async { sleep(backoff).await; self.join().await } => joined?,
             };
             let Some((instance, paths)) = joined else { return Ok((Ending::Retired, 0)) };
+            // A release that is deployed while the app runs hasn't had its release command, so the worker doesn't restart in it.
+            if is_worker && last_instance.replace(instance) != Some(instance) {
+                args.kept_release = deployment::link_target();
+            }
             let began = Instant::now();
-            let exit = self.run_process(instance, paths, signals).await;
+            let exit = self.run_process(&args, instance, paths, signals).await;
             self.heartbeats.update(|next| next.claim = None);
             let (failed, reason) = match exit {
                 Ok(SidecarExit { status, signal: Some(signal), interruption }) => {
@@ -296,12 +301,13 @@ impl Sidecar<'_> {
     /// Runs the process until it ends or the app leaves, and has its files stored.
     async fn run_process(
         &self,
+        own: &RunConfig,
         instance: PrimaryInstance,
         paths: AppPaths,
         signals: &mut Signals,
     ) -> anyhow::Result<SidecarExit> {
         let (claim, data_dir) = (instance.claim, &self.config.data_dir);
-        Deployment::new(self.args, data_dir).refresh(StartOrigin::Other)?;
+        Deployment::new(own, data_dir).refresh(StartOrigin::Other)?;
         let args = &RunConfig {
             db: deployment::link_releases(&paths)?,
             dir: paths
@@ -310,10 +316,10 @@ impl Sidecar<'_> {
                 .transpose()
                 .context("the app's --dir")?,
             files: paths.files.iter().map(|it| paths.directory.join(it)).collect(),
-            ignore: [paths.ignore, self.args.ignore.clone()].concat(),
+            ignore: [paths.ignore, own.ignore.clone()].concat(),
             name: paths.name,
-            supervise: paths.supervise || self.args.supervise,
-            ..self.args.clone()
+            supervise: paths.supervise || own.supervise,
+            ..own.clone()
         };
         let program = hooks::find(args.app.first().context("no command to run was given")?)?;
         let write_mode = hooks::choose_write_mode(args, &program)?;

@@ -148,6 +148,23 @@ fn a_move_goes_back_if_a_worker_fails() {
     site.wait_text(2, "worker", "v3");
 }
 
+/// Regression: it ran the new release before the migration. If it failed there, the move excused it as already failing.
+#[test]
+fn a_worker_restarts_in_the_release_of_its_app() {
+    if !have_app() {
+        return;
+    }
+    let site = Site::with_releases();
+    let _workers = site.spawn_workers(r#"basename "$(pwd -P)" | tee -a ../batches >../worker"#);
+    site.switch_all("v2", &[]);
+    let batches = || fs::read_to_string(site.file(1, "batches")).unwrap();
+    let before = batches().lines().count();
+    site.wait("further batches", || batches().lines().count() >= before + 2);
+    assert!(!batches().contains("v2"), "{}", batches());
+    quire_json(&site.app_command(&["move", "web"]));
+    site.wait_text(2, "worker", "v2");
+}
+
 /// Regression: it took the app back to the first release, and exited 0.
 #[test]
 fn a_move_while_the_last_one_waits_for_its_workers_is_the_next_deploy() {
