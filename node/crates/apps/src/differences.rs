@@ -17,10 +17,12 @@ pub(crate) fn between(active: &RunReport, standby: &RunReport) -> Vec<AppFault> 
         let problem = "its definition differs from the active machine's".into();
         add(FaultCause::DefinitionDiffers, problem, "Use the same file or flags on all machines");
     }
-    // A pin is a fault of its own, which says that the standbys differ.
-    if let (Some(expected), Some(own)) = (&active.release, &standby.release)
+    // Versions up to 0.6.0 report no path. A pin and a failed start have findings of their own.
+    let paths = active.release_path.as_ref().zip(standby.release_path.as_ref());
+    if let Some((expected, own)) = paths.or(active.release.as_ref().zip(standby.release.as_ref()))
         && expected != own
         && !active.is_pinned
+        && !standby.has_failed_to_start
     {
         let problem = format!("it has release {own}, but the active machine runs {expected}");
         add(FaultCause::ReleaseDiffers, problem, "Finish the deploy, or deploy the running release there");

@@ -145,7 +145,7 @@ impl AppRecord {
 
     /// Whether a runner's release has passed a start, there or elsewhere.
     pub fn has_passed_release(&self, run: &RunReport) -> bool {
-        self.releases.contains(run.release.as_deref()) || self.has_passed_start(run)
+        self.releases.contains(run.release_id().release.as_deref()) || self.has_passed_start(run)
     }
 
     /// Whether a standby gets the move that tries its release. If the holder has the same release, that start is the trial.

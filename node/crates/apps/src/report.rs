@@ -90,9 +90,13 @@ pub struct RunReport {
     pub has_failed_to_start: bool,
     /// Whether that start has responded with errors, even if it has passed later.
     pub had_start_errors: bool,
-    /// The id of the release that the app runs, or else would start: `--release`, or the name of the directory behind a link.
+    /// The release that the app runs, or else would start: `--release`, or the name of the directory behind a link.
     pub release: Option<String>,
-    /// Set if that is from `--release`. Nodes up to 0.6.0 drop this key.
+    /// The path of that directory from the link's. It is the release's id, as the name alone may be that of all releases, as in
+    /// `releases/7/backend`. Nodes up to 0.6.0 drop this key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub release_path: Option<String>,
+    /// Set if the release is from `--release`. Nodes up to 0.6.0 drop this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trial: Option<ReleaseTrial>,
     /// Whether that is an earlier one than is deployed, as a move has failed.

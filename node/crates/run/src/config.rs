@@ -12,7 +12,7 @@ use url::{Position, Url};
 
 const SINGLE: &str = "On one node at a time";
 /// That of an image's tag. The app's record keeps many ids.
-const MAX_RELEASE_BYTES: usize = 128;
+pub(crate) const MAX_RELEASE_BYTES: usize = 128;
 
 /// What to run, and what to replicate.
 #[derive(Clone, Debug, Args)]
@@ -82,7 +82,7 @@ pub struct RunConfig {
     #[arg(long, value_name = "DIR", requires = "single", help_heading = SINGLE)]
     pub files: Vec<PathBuf>,
     /// The id of the app's release, such as its image's tag. The app moves here once to try a new id, and only then does this
-    /// machine serve clients and pass /readyz?app [default: the name of the directory behind the app's link, without that move].
+    /// machine serve clients and pass /readyz?app [default: the path of the directory behind the app's link, without that move].
     #[arg(long, env = "QUIRE_RELEASE", value_name = "ID", value_parser = parse_release, help_heading = SINGLE)]
     pub release: Option<String>,
     /// Run this before the app's first start with a new release, such as for a migration. It is a line for /bin/sh, or a JSON

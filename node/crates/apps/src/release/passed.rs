@@ -1,6 +1,6 @@
 //! What a cluster knows of an app's releases.
 //!
-//! A release's *id* is its `--release`, or else the name of its directory. The app's record has the ids that have recently passed a
+//! A release's *id* is its `--release`, or else the path of its directory. The app's record has the ids that have recently passed a
 //! start, and any other release is *untried*. That decides:
 //!
 //! - whether the release command runs before a start;
@@ -18,7 +18,7 @@ const MAX_IDS: usize = 50;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReleaseId {
-    /// See [`RunReport::release`].
+    /// See [`RunReport::release_path`].
     pub release: Option<String>,
     /// See [`RunReport::variables_digest`].
     pub variables: Option<String>,
@@ -86,10 +86,10 @@ impl PassedReleases {
         self.ids.drain(..self.ids.len().saturating_sub(MAX_IDS));
     }
 
-    /// Whether a start of this release needs the release command. A move to another release always does, as a deploy may reuse
-    /// a directory, such as `blue` and `green`.
+    /// Whether a start of this release needs the release command. A move always does, as an id may stay while the code changes:
+    /// a deploy may update a directory in place, or reuse `blue` and `green`.
     pub fn needs_command(&self, release: Option<&str>, origin: StartOrigin) -> bool {
-        !self.contains(release) || origin == StartOrigin::Move && self.last() != release
+        origin == StartOrigin::Move || !self.contains(release)
     }
 
     /// What isn't known doesn't differ.
@@ -112,7 +112,8 @@ impl PassedReleases {
 impl RunReport {
     /// What the app runs, or else would start.
     pub fn release_id(&self) -> ReleaseId {
-        ReleaseId { release: self.release.clone(), variables: self.variables_digest.clone() }
+        let release = self.release_path.clone().or(self.release.clone());
+        ReleaseId { release, variables: self.variables_digest.clone() }
     }
 
     /// Why `/readyz?app` fails for a runner with `--release`. It passes if the release has, and the app runs here or could.
@@ -154,14 +155,13 @@ mod tests {
     }
 
     #[test]
-    fn the_command_runs_unless_a_release_is_known() {
+    fn the_command_runs_in_a_move_and_for_an_untried_release() {
         let passed = passed(&["green", "blue", "green"]);
         let needs = |release| {
             [StartOrigin::Move, StartOrigin::Return, StartOrigin::Other]
                 .map(|origin| passed.needs_command(release, origin))
         };
-        assert_eq!(needs(Some("green")), [false; 3]);
-        assert_eq!(needs(Some("blue")), [true, false, false]);
+        assert_eq!([needs(Some("green")), needs(Some("blue"))], [[true, false, false]; 2]);
         assert_eq!([needs(Some("new")), needs(None)], [[true; 3]; 2]);
     }
 

@@ -274,8 +274,9 @@ impl App<'_> {
             self.waiter.wait().await;
             let (origin, passed) = self.origin(claim).await;
             self.launcher.refresh(origin).await?;
-            let needs_command =
-                passed.needs_command(self.launcher.deployed.borrow().release.as_deref(), origin);
+            let deployed = self.launcher.deployed.borrow().clone();
+            let release = deployed.release_path.or(deployed.release);
+            let needs_command = passed.needs_command(release.as_deref(), origin);
             if let Some(files) = &self.files {
                 files.wait_idle().await;
             }

@@ -12,7 +12,7 @@ use super::pin::PinFile;
 use super::program;
 use super::warm_up::WarmUpFile;
 use crate::cluster::identity;
-use crate::config::RunConfig;
+use crate::config::{MAX_RELEASE_BYTES, RunConfig};
 use crate::system::env_file::{self, EnvFiles, VariableChanges};
 use anyhow::{Context as _, bail, ensure};
 use quire_node_apps::PassedStart;
@@ -25,8 +25,9 @@ use quire_node_local::paths::{AppPath, follow, is_unreadable};
 use quire_node_local::procfs::{self, is_same};
 use quire_node_util::files::exists;
 use quire_node_util::lock::lock;
+use quire_node_util::text::hex;
 use quire_node_util::user_files;
-use ring::digest::{Context, SHA256};
+use ring::digest::{Context, SHA256, digest};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt as _;
@@ -147,8 +148,10 @@ pub(super) async fn follow_releases(deployment: Weak<Mutex<Deployment>>, is_held
 /// What the next start would use.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct DeploymentState {
-    /// The release's id.
+    /// The release's name.
     pub release: Option<String>,
+    /// See [`quire_node_apps::RunReport::release_path`].
+    pub release_path: Option<String>,
     pub is_pinned: bool,
     /// See [`quire_node_apps::RunReport::variables`].
     pub variables: Option<BTreeSet<String>>,
@@ -396,13 +399,22 @@ impl Deployment {
         // A link such as `/srv -> /data/srv` names no release.
         let link_name = release_link().and_then(Path::file_name);
         let name = self.release.name().filter(|name| link_name != Some(name.as_ref()));
+        let has_path = name.is_some() && self.given_id.is_none();
+        let release_path = self.release.target.as_deref().filter(|_| has_path).map(path_from_link);
         let release = self.given_id.clone().or(name);
         let names = BTreeSet::from_iter(self.release.variables.keys().cloned());
         let fits = names.iter().map(String::len).sum::<usize>() <= MAX_NAME_BYTES;
         let variables = (fits && ENV_FILES.are_known()).then_some(names);
         let variables_hash = ENV_FILES.are_known().then(|| hash(&self.release.variables));
         let (is_pinned, deploys) = (self.pin_fault.is_some(), self.state.borrow().deploys);
-        self.state.send_replace(DeploymentState { release, is_pinned, variables, variables_hash, deploys });
+        self.state.send_replace(DeploymentState {
+            release,
+            release_path,
+            is_pinned,
+            variables,
+            variables_hash,
+            deploys,
+        });
     }
 
     /// Changes to the app's directory, as it is while the link has this target.
@@ -432,6 +444,17 @@ impl Deployment {
             self.links.extend(linked(given)?.map(|(link, _)| link));
         }
         Ok(())
+    }
+}
+
+/// A path that is too long for an id is replaced by its hash.
+fn path_from_link(target: &Path) -> String {
+    let base = release_link().and_then(|link| link.parent()?.canonicalize().ok()).unwrap_or_default();
+    let path = target.strip_prefix(base).unwrap_or(target).to_string_lossy();
+    if path.len() <= MAX_RELEASE_BYTES {
+        path.into_owned()
+    } else {
+        hex(digest(&SHA256, path.as_bytes()).as_ref())
     }
 }
 

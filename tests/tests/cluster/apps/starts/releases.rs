@@ -114,6 +114,22 @@ fn a_link_that_is_switched_during_the_release_command_waits_for_the_next_start()
     assert_eq!(site.migrations(), "v1,v2");
 }
 
+/// Regression: all releases had one id, so no further migration ran.
+#[test]
+fn releases_may_have_the_same_name_and_each_move_runs_the_command() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::with_linked(2, &["--release-command", MIGRATE]);
+    site.switch_all("later/v1", &[]);
+    site.end(1, Signal::SIGTERM);
+    site.start_release_with(1, &["--release-command", MIGRATE]);
+    site.expect("ok", "", json!({ "node": "2", "state": "running", "ready": ["1"] }));
+    assert_eq!(site.migrations(), "v1,v1");
+    quire_json(&site.app_command(&["move", "web"]));
+    assert_eq!(site.migrations(), "v1,v1,v1");
+}
+
 #[test]
 fn without_a_release_the_command_runs_before_each_start() {
     let mut site = Site::new(1);

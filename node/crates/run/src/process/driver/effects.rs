@@ -173,6 +173,7 @@ impl<'a> Driver<'a> {
             if self.start.process.is_none() {
                 let deployed = app.launcher.deployed.borrow();
                 (report.release, report.is_pinned) = (deployed.release.clone(), deployed.is_pinned);
+                report.release_path.clone_from(&deployed.release_path);
                 report.variables.clone_from(&deployed.variables);
             }
         });
