@@ -8,10 +8,6 @@
 //!   lost or stays away for [`HOLDER_TIMEOUT`].
 //! - If such a runner starts the app after all, it adds its paths, but removes none. The app is degraded while it lacks one.
 //!
-//! The app may also have left the machine that has its uploads, as in the first step of a rolling restart. So the record says
-//! how many files each node has in the unreplicated directories that the app has written in there. If a runner adds only
-//! directories, the node with the most files in them takes the last holder's part. The others' files are set aside, as ever.
-//!
 //! `data/model.rs` checks this for all orders of restarts.
 
 #[cfg(test)]
@@ -21,7 +17,7 @@ use super::AppFault;
 use quire_node_core::faults::{FaultCause, Severity};
 use quire_node_util::name::CATALOG_SUFFIX;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// How long a free claim is kept for the last holder. That covers a restart of its runner and its node.
@@ -29,13 +25,6 @@ pub const HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Paths, by the names that they have on all machines: `NAME` for `--db`, `NAME.dir` for `--dir`, and `NAME/` for `--files`.
 pub type PathNames = BTreeSet<String>;
-
-/// How many files a machine has in unreplicated directories, by the names that those would have in [`PathNames`]. Each number is
-/// rounded down to a power of two, so that it rarely changes.
-pub type FileCounts = BTreeMap<String, u32>;
-
-/// How many of them a report has, and a record for each node.
-pub const MAX_FILE_COUNTS: usize = 32;
 
 /// An app's paths and its last holder.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -47,9 +36,6 @@ pub struct AppData {
     pub holder: Option<u64>,
     /// The paths that this node has lacked ever since it took the app over.
     pub missing: PathNames,
-    /// What the nodes have reported while they ran the app. A leader up to 0.6.0 drops this key.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub file_counts: BTreeMap<u64, FileCounts>,
 }
 
 /// What a machine can bring to an app's first start.
@@ -89,41 +75,7 @@ impl AppData {
     /// The state after a node has started the app with these paths.
     pub fn after_start(&self, node: u64, paths: &PathNames) -> AppData {
         let kept = if self.holder == Some(node) { &self.missing } else { &self.paths };
-        let mut file_counts = self.file_counts.clone();
-        file_counts.values_mut().for_each(|counts| counts.retain(|name, _| !paths.contains(name)));
-        file_counts.retain(|_, counts| !counts.is_empty());
-        AppData { paths: kept | paths, holder: Some(node), missing: kept - paths, file_counts }
-    }
-
-    /// The state after a node has reported these counts. Its earlier ones stay while there is room, as a new runner reports
-    /// only where it has seen the app write.
-    pub fn after_report(&self, node: u64, counts: &FileCounts) -> AppData {
-        let earlier = self.file_counts.get(&node).into_iter().flatten();
-        let mut merged = FileCounts::new();
-        for (name, count) in counts.iter().chain(earlier).filter(|(name, _)| !self.paths.contains(*name)) {
-            if merged.len() < MAX_FILE_COUNTS {
-                merged.entry(name.clone()).or_insert(*count);
-            }
-        }
-        let mut data = self.clone();
-        data.file_counts.extend((!merged.is_empty()).then_some((node, merged)));
-        data
-    }
-
-    /// The node that may change the app's paths to these.
-    fn importer(&self, paths: &PathNames) -> Option<u64> {
-        let added = paths - &self.paths;
-        if !self.paths.is_subset(paths) || added.iter().any(|name| !name.ends_with('/')) {
-            return self.holder;
-        }
-        let total = |counts: &FileCounts| -> u64 {
-            added.iter().filter_map(|name| counts.get(name)).map(|count| u64::from(*count)).sum()
-        };
-        let totals = self.file_counts.iter().map(|(node, counts)| (total(counts), *node));
-        let most = totals
-            .filter(|(files, _)| *files > 0)
-            .max_by_key(|(files, node)| (*files, self.holder == Some(*node)));
-        most.map(|(_, node)| node).or(self.holder)
+        AppData { paths: kept | paths, holder: Some(node), missing: kept - paths }
     }
 
     /// Whether a runner may import its paths without the claim.
@@ -133,8 +85,7 @@ impl AppData {
 
     /// The node to which a runner must leave a claim that has been free for this long.
     pub fn awaited_holder(&self, node: u64, paths: &PathNames, vacancy: Duration) -> Option<u64> {
-        self.importer(paths)
-            .filter(|other| *other != node && *paths != self.paths && vacancy < HOLDER_TIMEOUT)
+        self.holder.filter(|holder| *holder != node && *paths != self.paths && vacancy < HOLDER_TIMEOUT)
     }
 
     /// What is wrong with the paths of a node's runner. `label` gives a node's name.
@@ -145,10 +96,8 @@ impl AppData {
         app: &str,
         label: impl Fn(u64) -> String,
     ) -> Option<AppFault> {
-        // The last holder has to let go of the app first, even if another node imports.
-        let awaited = [self.holder, self.importer(paths)].into_iter().flatten().find(|other| *other != node);
-        let restart =
-            awaited.map(label).map(|it| format!("restart the command on node {it} with the same flags"));
+        let holder = self.holder.filter(|holder| *holder != node).map(label);
+        let restart = holder.map(|it| format!("restart the command on node {it} with the same flags"));
         let (level, problem, remedy) = match self.after_start(node, paths).missing.first() {
             Some(path) => {
                 let remove =

@@ -43,9 +43,6 @@ pub struct RunReport {
     pub exits: Vec<ExitRecord>,
     /// The paths that the app has changed on this machine only.
     pub unreplicated: Unreplicated,
-    /// How many files the directories with those paths have. Nodes up to 0.6.0 drop this key.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub file_counts: crate::data::FileCounts,
     /// The state of the directories of `--files`.
     pub files: Option<FilesReport>,
     /// The runner's version. Up to 0.3.0, runners send neither this nor the following keys, and nodes drop them.

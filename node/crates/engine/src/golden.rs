@@ -536,12 +536,7 @@ fn golden_paths_of_an_app() {
     assert_eq!(format!("{read:?}"), format!("{requests:?}"));
 
     let declared = AppDeclaration { single: true, is_named: true, ..AppDeclaration::default() };
-    let data = Some(AppData {
-        paths: paths(),
-        holder: Some(2),
-        missing: ["app".into()].into(),
-        ..AppData::default()
-    });
+    let data = Some(AppData { paths: paths(), holder: Some(2), missing: ["app".into()].into() });
     let record = AppRecord { nodes: [(2, declared)].into(), data, ..AppRecord::default() };
     let kept = golden("app-record-2.json", &serde_json::to_vec(&record).unwrap());
     assert_eq!(serde_json::from_slice::<AppRecord>(&kept).unwrap(), record);
@@ -566,19 +561,6 @@ fn golden_app_that_listens_itself() {
     let record = AppRecord { listeners: Some(listeners), finished_reverts, ..AppRecord::default() };
     let kept = golden("app-record-3.json", &serde_json::to_vec(&record).unwrap());
     assert_eq!(serde_json::from_slice::<AppRecord>(&kept).unwrap(), record);
-}
-
-#[test]
-fn golden_app_with_unreplicated_files() {
-    use crate::cluster::AppRequest;
-    use quire_node_apps::data::{AppData, FileCounts};
-    let counts = FileCounts::from([("uploads/".to_owned(), 64)]);
-    let data = AppData::default().after_report(2, &counts);
-    let request = PeerRequest::App { node_id: 2, app: "shop".into(), request: AppRequest::HasFiles(counts) };
-    let both = (request, data);
-    let kept = golden("peers-9-has-files.json", &serde_json::to_vec(&both).unwrap());
-    let read: (PeerRequest, AppData) = serde_json::from_slice(&kept).unwrap();
-    assert_eq!(format!("{read:?}"), format!("{both:?}"));
 }
 
 #[test]

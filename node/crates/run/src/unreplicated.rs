@@ -7,14 +7,10 @@
 //! A file is reported if it was created or modified since the app's start. Linux doesn't tell an unprivileged process who
 //! did that, so the monitor rules out what it can: files that the app's user can't write, and files that another process
 //! has open for writing while the app hasn't. In a release that was deployed since that start, only later changes count.
-//!
-//! The monitor also counts the files in the directories that it reports. If one of them is added to `--files` later, those counts
-//! [decide which machine imports it](quire_node_apps::data).
 
 use crate::config::RunConfig;
 use nix::libc;
 use nix::unistd::{AccessFlags, access, geteuid};
-use quire_node_apps::data::{FileCounts, MAX_FILE_COUNTS};
 use quire_node_apps::{RunReport, Unreplicated, printable};
 use quire_node_local::ignore::Ignored;
 use quire_node_local::note;
@@ -57,11 +53,6 @@ const MAX_PATH_CHARS: usize = 200;
 const MAX_DESCRIPTORS: usize = 1024;
 /// Maximum number of open files that are remembered, to check them after they were closed.
 const MAX_OPEN_FILES: usize = 256;
-/// How deep below a root directories are counted, and how many entries of each.
-const MAX_COUNTED_DEPTH: usize = 3;
-const MAX_COUNTED_ENTRIES: usize = 1500;
-/// Directories with longer names aren't counted, so that a report fits into a gate message.
-const MAX_COUNTED_NAME_BYTES: usize = 64;
 /// Directories that hold code, not an app's data. A job unpacks the extension into the last one.
 pub(crate) const CODE_DIRECTORIES: [&str; 4] = [".git", "node_modules", "__pycache__", ".cache/quire"];
 
@@ -148,16 +139,15 @@ impl FileMonitor {
         let scanner = self.scanner.clone();
         let stepped = spawn_blocking(move || {
             let mut scanner = lock(&scanner);
-            (step(&mut scanner), scanner.found.clone(), scanner.count_files(), scanner.cwd.clone())
+            (step(&mut scanner), scanner.found.clone(), scanner.cwd.clone())
         });
-        let Ok((is_complete, found, counts, cwd)) = stepped.await else { return true };
+        let Ok((is_complete, found, cwd)) = stepped.await else { return true };
         report.send_if_modified(|report| {
             let before = std::mem::replace(&mut report.unreplicated, found);
             for line in messages(&before, &report.unreplicated, &cwd, self.is_quiet) {
                 note!("{line}");
             }
-            let counted_before = std::mem::replace(&mut report.file_counts, counts);
-            before != report.unreplicated || counted_before != report.file_counts
+            before != report.unreplicated
         });
         is_complete
     }
@@ -366,29 +356,6 @@ impl Scanner {
         }
     }
 
-    /// Counts the files of the directories from each root down to its entries.
-    fn count_files(&self) -> FileCounts {
-        let mut directories = BTreeSet::new();
-        for (_, listed) in self.entries.values() {
-            let Some(root) = self.roots.iter().rfind(|root| listed.starts_with(root)) else { continue };
-            let depths = root.iter().count()..=root.iter().count() + MAX_COUNTED_DEPTH;
-            directories
-                .extend(listed.ancestors().filter(|it| depths.contains(&it.iter().count()) && it.is_dir()));
-        }
-        let mut counts = FileCounts::new();
-        for directory in directories.into_iter().take(MAX_FILE_COUNTS) {
-            let name = directory.file_name().filter(|name| name.len() <= MAX_COUNTED_NAME_BYTES);
-            let entries =
-                WalkDir::new(directory).same_file_system(true).into_iter().take(MAX_COUNTED_ENTRIES);
-            let files = entries.flatten().filter(|it| it.file_type().is_file() && !is_own_file(it.path()));
-            if let Some((name, exponent)) = name.zip(files.count().checked_ilog2()) {
-                let count = counts.entry(format!("{}/", name.to_string_lossy())).or_default();
-                *count = (*count).max(1 << exponent);
-            }
-        }
-        counts
-    }
-
     /// Whether a path is never reported. `--ignore` patterns apply below the root, and also below the working
     /// directory, as paths are printed relative to it.
     fn is_skipped(&self, root: &Path, path: &Path) -> bool {
@@ -510,16 +477,6 @@ mod tests {
             ["uploads/a/b/index.db"],
             "it is a link now"
         );
-    }
-
-    #[test]
-    fn the_directories_above_a_change_are_counted() {
-        let (_dir, mut scanner) =
-            tree(&["public/app.css", "public/up/1", "public/up/2", "public/up/3", "key"]);
-        scanner.ignored = Ignored::new(&["*.css".into()]).unwrap();
-        assert!(scanner.step((0, 0), STEP_ENTRIES));
-        let root = format!("{}/", scanner.cwd.file_name().unwrap().display());
-        assert_eq!(scanner.count_files(), [(root, 4), ("public/".into(), 4), ("up/".into(), 2)].into());
     }
 
     /// Regression: uploads in a directory that each release links to were lost without a report.

@@ -98,26 +98,6 @@ fn the_last_holder_imports_added_files() {
     the_last_holder_imports(FILES);
 }
 
-/// Regression: a rolling restart that began with the active machine imported a standby's directory, and set the uploads aside.
-#[test]
-fn added_files_come_from_the_machine_that_has_the_uploads_in_any_order() {
-    for order in [[1, 2], [2, 1]] {
-        let mut site = Site::with_orders(&[]);
-        // An upload that the other machine gets meanwhile doesn't outweigh them.
-        for (node, names) in [(1, &["a", "b", "c", "d"][..]), (2, &["late"])] {
-            names.iter().for_each(|name| fs::write(site.file(node, "data").join(name), name).unwrap());
-            site.expect_hint(&format!("unreplicated files on node {node}"), true);
-            if node == 1 {
-                quire_json(&site.app_command(&["move", "shop", "--to", "2"]));
-            }
-        }
-        order.into_iter().for_each(|node| site.deploy(node, FILES));
-        site.expect("degraded", "files that node 2 had", json!({ "state": "running", "node": "1" }));
-        site.wait("the uploads", || site.file(2, "data/d").exists());
-        site.wait_order(2, "real");
-    }
-}
-
 #[test]
 fn files_of_a_machine_that_was_restarted_too_early_can_be_brought_back() {
     let mut site = Site::with_orders(&[]);

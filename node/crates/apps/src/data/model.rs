@@ -17,8 +17,6 @@ struct World {
     /// Where the app ran last, and whether with the flag.
     last_run: (u64, bool),
     is_replicated: bool,
-    /// How many files each machine has got while the path wasn't replicated.
-    uploads: [u32; NODES as usize],
     vacancy: Duration,
     violation: Option<&'static str>,
 }
@@ -29,7 +27,6 @@ enum Action {
     Stop,
     ImportAsStandby,
     Grant,
-    Upload,
     TimeOut,
 }
 
@@ -40,7 +37,6 @@ enum Without {
     DeferredImports,
     Waiting,
     MissingPaths,
-    FileCounts,
 }
 
 fn paths(has_flag: bool) -> PathNames {
@@ -52,17 +48,10 @@ impl World {
         self.violation = self.violation.or((!holds).then_some(invariant));
     }
 
-    fn has_most_uploads(&self, node: u64) -> bool {
-        self.uploads.iter().all(|other| *other <= self.uploads[node as usize])
-    }
-
     fn import(&mut self, node: u64) {
-        if !self.is_replicated && self.vacancy < HOLDER_TIMEOUT {
-            let last = self.last_run.0;
-            self.require(last == node || !self.has_most_uploads(last), "the last holder imports");
-            self.require(self.has_most_uploads(node), "the most uploads are imported");
-        }
-        (self.is_replicated, self.uploads) = (true, Default::default());
+        let is_entitled = self.last_run.0 == node || self.vacancy >= HOLDER_TIMEOUT;
+        self.require(self.is_replicated || is_entitled, "the last holder imports");
+        self.is_replicated = true;
     }
 
     fn start_app(&mut self, node: u64, has_flag: bool) {
@@ -79,8 +68,7 @@ impl World {
         let level = self.data.fault(node, &paths(has_flag), "", |_| String::new()).map(|it| it.level);
         let waits = self.data.awaited_holder(node, &paths(has_flag), self.vacancy).is_some();
         self.require(!waits || level.is_some(), "a command that waits is reported");
-        let is_first = node == self.last_run.0 && self.has_most_uploads(node);
-        self.require(!waits || !is_first && self.vacancy < HOLDER_TIMEOUT, "each wait ends");
+        self.require(!waits || node != self.last_run.0 && self.vacancy < HOLDER_TIMEOUT, "each wait ends");
         self.require(has_flag != self.is_replicated || level.is_none(), "a matching command is ready");
         let uses_private_copy = self.is_running && self.is_replicated && self.last_run == (node, false);
         self.require(!uses_private_copy || level == Some(Severity::Degraded), "a missing path is a fault");
@@ -98,7 +86,6 @@ impl Model for Without {
             is_running: true,
             last_run: (0, false),
             is_replicated: false,
-            uploads: Default::default(),
             vacancy: Duration::ZERO,
             violation: None,
         }]
@@ -106,15 +93,8 @@ impl Model for Without {
 
     fn actions(&self, _: &World, actions: &mut Vec<Self::Action>) {
         use Action::*;
-        let all = [
-            Start { has_flag: false },
-            Start { has_flag: true },
-            Stop,
-            ImportAsStandby,
-            Grant,
-            Upload,
-            TimeOut,
-        ];
+        let all =
+            [Start { has_flag: false }, Start { has_flag: true }, Stop, ImportAsStandby, Grant, TimeOut];
         actions.extend((0..NODES).flat_map(|node| all.map(|action| (node, action))));
     }
 
@@ -134,15 +114,6 @@ impl Model for Without {
                 let awaited = world.data.awaited_holder(node, &paths(has_flag), world.vacancy);
                 (awaited.is_none() || *self == Without::Waiting).then_some(())?;
                 world.start_app(node, has_flag);
-            }
-            (Action::Upload, Some(false))
-                if world.is_running && world.last_run.0 == node && !world.is_replicated =>
-            {
-                let uploads = &mut world.uploads[node as usize];
-                *uploads = (*uploads + 1).min(2);
-                if *self != Without::FileCounts {
-                    world.data = world.data.after_report(node, &[("uploads/".to_owned(), *uploads)].into());
-                }
             }
             (Action::TimeOut, _) if !world.is_running => world.vacancy = HOLDER_TIMEOUT,
             _ => return None,
@@ -174,17 +145,5 @@ fn only_the_last_holder_changes_the_paths_in_any_order_of_restarts() {
 fn removed_safeguards_have_counterexamples() {
     assert_eq!(violation(Without::DeferredImports), Some("the last holder imports"));
     assert_eq!(violation(Without::Waiting), Some("the last holder imports"));
-    assert_eq!(violation(Without::FileCounts), Some("the most uploads are imported"));
     assert_eq!(violation(Without::MissingPaths), Some("a missing path is a fault"));
-}
-
-#[test]
-fn the_last_holder_imports_a_database_that_is_added_with_a_directory() {
-    let data = AppData::default()
-        .after_start(0, &paths(false))
-        .after_report(0, &[("uploads/".to_owned(), 8)].into());
-    let data = data.after_start(1, &paths(false));
-    assert_eq!(data.awaited_holder(2, &paths(true), Duration::ZERO), Some(0));
-    let both = &paths(true) | &PathNames::from(["orders".to_owned()]);
-    assert_eq!(data.awaited_holder(2, &both, Duration::ZERO), Some(1));
 }

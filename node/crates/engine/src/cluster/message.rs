@@ -7,7 +7,7 @@
 use crate::node::names::Profile;
 use crate::node::time_series::Counters;
 use bytes::Bytes;
-use quire_node_apps::data::{FileCounts, PathNames};
+use quire_node_apps::data::PathNames;
 use quire_node_apps::output::{OutputQuery, OutputTail};
 use quire_node_apps::record::{AppDeclaration, MoveKind, OwnListeners};
 use quire_node_apps::release::{ReleaseDifference, ReleaseId};
@@ -253,8 +253,6 @@ pub enum AppRequest {
     Listens(OwnListeners),
     /// Records that a start has passed on the sender, which has the claim; returns the index to wait for.
     Passed(ReleaseId),
-    /// Records how many files the sender has in unreplicated directories; returns the index to wait for.
-    HasFiles(FileCounts),
     /// Returns [`PeerResponse::Placement`].
     Locate {
         /// A claim of the sender to release first.
@@ -463,9 +461,8 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
-            PeerRequest::App { request: AppRequest::Passed(_), .. }
+            PeerRequest::App { request: AppRequest::Output(_) | AppRequest::Passed(_), .. }
             | PeerRequest::Claim { difference: Some(_), .. } => 9,
-            PeerRequest::App { request: AppRequest::HasFiles(_) | AppRequest::Output(_), .. } => 9,
             PeerRequest::App { request: AppRequest::Listens(_), .. } | PeerRequest::ArchiveKey => 8,
             // An earlier leader would store the setting without checking the members' keys.
             PeerRequest::Configure(change) if change.archive().is_some_and(is_encrypted) => 8,

@@ -82,7 +82,6 @@ async fn respond(node: &Arc<Node>, session: SessionId, mut report: RunReport) ->
     if report.is_service {
         apps::declare(node, &report.app).await;
         apps::record_start(node, &report).await;
-        apps::record_file_counts(node, &report).await;
     }
     let asks = report.version.is_some() && (report.single || report.has_health) && report.ending.is_none();
     let placement = if asks { apps::locate(node, &report).await } else { Ok(None) };

@@ -62,7 +62,7 @@ impl AppLinks {
             }
             if !may_import {
                 obstacle.get_or_insert(format!(
-                    "{} has a new path, which is imported where the app has written it",
+                    "{} has a new path, which is imported where the app ran last",
                     run.app
                 ));
             }

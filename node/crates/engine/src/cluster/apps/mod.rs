@@ -60,9 +60,6 @@ pub(super) async fn handle(
             update(node, app, |record| {
                 let members = node.raft_status().peers;
                 record.declare(from, declared, |id| members.contains_key(&id));
-                if let Some(data) = &mut record.data {
-                    data.file_counts.retain(|id, _| members.contains_key(id));
-                }
                 Ok(())
             })
             .await
@@ -75,13 +72,6 @@ pub(super) async fn handle(
         }
         AppRequest::Listens(listeners) => {
             update_for_holder(node, from, app, |record| record.listeners = Some(listeners)).await
-        }
-        AppRequest::HasFiles(counts) => {
-            update(node, app, |record| {
-                record.data = record.data.take().map(|data| data.after_report(from, &counts));
-                Ok(())
-            })
-            .await
         }
         AppRequest::Passed(release) => {
             update_for_holder(node, from, app, |record| {
@@ -243,19 +233,6 @@ pub(crate) async fn record_start(node: &Arc<Node>, run: &RunReport) {
     for change in changes {
         let limit = request_timeout(node, node.raft_status().leader);
         attempt(node, &request(node, &run.app, change), limit, limit).await;
-    }
-}
-
-/// Tells the leader of a runner's unreplicated files, if that changes the record. Makes one attempt. The last of them are found
-/// after the app's exit, so this needs no claim.
-pub(crate) async fn record_file_counts(node: &Arc<Node>, run: &RunReport) {
-    if !run.single || run.file_counts.is_empty() {
-        return;
-    }
-    if node.app_data(&run.app).is_some_and(|data| data.after_report(node.id(), &run.file_counts) != data) {
-        let limit = request_timeout(node, node.raft_status().leader);
-        attempt(node, &request(node, &run.app, AppRequest::HasFiles(run.file_counts.clone())), limit, limit)
-            .await;
     }
 }
 
