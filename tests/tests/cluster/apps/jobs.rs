@@ -36,7 +36,7 @@ impl Site {
 fn a_failed_job_is_reported_until_it_succeeds() {
     let receiver = Receiver::start(|_| Some(200));
     let site = Site::with_script(TestCluster::start(2, &["--notify", &receiver.url]), "exec sleep 600");
-    assert_eq!(site.run_job(1, "echo the key s3cret has expired; exit 7"), Some(7));
+    assert_eq!(site.run_job(1, "echo the key s3cret has expired >&2; exit 7"), Some(7));
     // Neither a skipped run nor a command without a name replaces that.
     assert_eq!(site.run_job(2, "true"), Some(0));
     assert!(site.run_command(1, &["--with=shop"], "true").status().unwrap().success());

@@ -132,28 +132,36 @@ fn a_jobs_output_is_complete_or_the_job_fails() {
     let job = |script| site.run_command(1, &["--with=shop"], script);
     let numbers = |last: u32| String::from_iter((1..=last).map(|n| format!("{n}\n")));
 
-    let flood = job("seq 1000000; printf '\\377' >&2").output().unwrap();
-    assert!(flood.status.success() && flood.stdout == numbers(1_000_000).as_bytes());
-    assert_eq!(flood.stderr, [0xff]);
+    let flood = job("seq 1000000 >&2; printf '\\377' >&2").output().unwrap();
+    assert!(flood.status.success() && flood.stderr == [numbers(1_000_000).as_bytes(), &[0xff]].concat());
     let kept = site.wait_logs(1, &["shop.job", "--lines", "1000000"], "1000000");
     assert!(kept.len() < 64 << 10 && kept.contains("(last lines)"), "{}", kept.len());
 
     // The job ends while most of its output is still in the runner.
-    let mut slow = site.run_command(1, &["--with=shop", "--app=shop.dump"], "seq 30000");
-    let mut slow = slow.stdout(Stdio::piped()).spawn().unwrap();
+    let mut slow = site.run_command(1, &["--with=shop", "--app=shop.dump"], "seq 30000 >&2");
+    let mut slow = slow.stderr(Stdio::piped()).spawn().unwrap();
     site.wait_logs(1, &["shop.dump"], "ended at");
     let mut text = String::new();
-    slow.stdout.take().unwrap().read_to_string(&mut text).unwrap();
+    slow.stderr.take().unwrap().read_to_string(&mut text).unwrap();
     assert!(slow.wait().unwrap().success() && text == numbers(30000));
 
-    let full = job("echo dump").stdout(fs::File::options().write(true).open("/dev/full").unwrap()).output();
-    let full = full.unwrap();
-    assert_eq!(full.status.code(), Some(1));
-    assert!(String::from_utf8(full.stderr).unwrap().contains("can't write the output: No space left"));
-
-    let mut endless = job("exec yes").stdout(Stdio::piped()).spawn().unwrap();
-    drop(endless.stdout.take());
+    let mut endless = job("exec yes >&2").stderr(Stdio::piped()).spawn().unwrap();
+    drop(endless.stderr.take());
     assert_eq!(endless.wait().unwrap().code(), Some(128 + Signal::SIGPIPE as i32));
+}
+
+/// Regression: an export to a full disk seemed to succeed, so the job went on to delete its rows.
+#[test]
+fn a_commands_result_is_written_directly() {
+    let site = Site::with_script(TestCluster::start(1, &[]), "exec sleep 600");
+    let full = fs::File::options().write(true).open("/dev/full").unwrap();
+    let job =
+        site.run_command(1, &["--with=shop"], "echo rows && touch purged").stdout(full).output().unwrap();
+    assert!(!job.status.success() && !site.file(1, "purged").exists(), "{job:?}");
+
+    let file = fs::File::create(site.file(1, "export")).unwrap();
+    let app = site.run_command(1, &["--app=export"], "test -f /dev/stdout").stdout(file).output().unwrap();
+    assert!(app.status.success(), "{app:?}");
 }
 
 #[test]

@@ -44,18 +44,24 @@ const JOURNAL_STREAM: &str = "JOURNAL_STREAM";
 static STREAMS: OnceLock<Streams> = OnceLock::new();
 
 /// The pipes that stand in for the runner's standard streams. A terminal has none, as programs behave differently at one.
+///
+/// Nor has a standard output that may be the command's result, and not its log: that of a job, or one that goes to a file, unless the
+/// errors go there too. A pipe accepts what its destination then refuses, and Node.js drops what a pipe hasn't taken at its exit.
 struct Streams {
     stdout: Option<Arc<OutputPipe>>,
     /// The same pipe if both streams have one destination, so that their order is kept.
     stderr: Option<Arc<OutputPipe>>,
+    has_terminal: bool,
     tails: Arc<RunnerTails>,
 }
 
 impl Streams {
-    fn new(tails: Arc<RunnerTails>) -> io::Result<Streams> {
+    fn new(tails: Arc<RunnerTails>, source: OutputSource) -> io::Result<Streams> {
         let [stdout, stderr] = [io::stdout().as_fd(), io::stderr().as_fd()].map(|fd| fd.try_clone_to_owned());
         let (stdout, stderr) = (File::from(stdout?), File::from(stderr?));
         let is_shared = identity(&stdout)? == identity(&stderr)?;
+        let is_result = !is_shared && (source == OutputSource::Job || stdout.metadata()?.is_file());
+        let has_terminal = stdout.is_terminal() || stderr.is_terminal();
         let pipe_to = |destination: File| {
             let tails = tails.clone();
             match destination.is_terminal() {
@@ -63,9 +69,9 @@ impl Streams {
                 false => OutputPipe::start(destination, move |bytes| tails.append(bytes)).map(Some),
             }
         };
-        let stdout = pipe_to(stdout)?;
+        let stdout = if is_result { None } else { pipe_to(stdout)? };
         let stderr = if is_shared { stdout.clone() } else { pipe_to(stderr)? };
-        Ok(Streams { stdout, stderr, tails })
+        Ok(Streams { stdout, stderr, has_terminal, tails })
     }
 
     fn pipes(&self) -> impl Iterator<Item = &Arc<OutputPipe>> {
@@ -93,7 +99,8 @@ impl OutputCapture {
     /// `name` is the runner's name in the cluster.
     pub(crate) fn start(name: &str, args: &RunConfig, data_dir: &Path) -> anyhow::Result<OutputCapture> {
         let tails = Arc::new(RunnerTails::new(name, args.with.as_deref()));
-        let streams = Streams::new(tails.clone()).context("can't create the pipes for the app's output")?;
+        let streams = Streams::new(tails.clone(), source_of(args))
+            .context("can't create the pipes for the app's output")?;
         let streams = STREAMS.get_or_init(|| streams);
         Ok(OutputCapture { streams, publisher: OutputPublisher::start(data_dir, tails) })
     }
@@ -137,7 +144,7 @@ pub(super) fn source_of(args: &RunConfig) -> OutputSource {
 
 /// Gives a command the pipes as its standard output and error, and begins its tail.
 pub(super) fn capture(command: &mut Command, source: OutputSource) -> io::Result<()> {
-    let Some(Streams { stdout, stderr, tails }) = STREAMS.get() else { return Ok(()) };
+    let Some(Streams { stdout, stderr, has_terminal, tails }) = STREAMS.get() else { return Ok(()) };
     if let Some(pipe) = stdout {
         command.stdout(pipe.writer().try_clone()?);
     }
@@ -148,8 +155,7 @@ pub(super) fn capture(command: &mut Command, source: OutputSource) -> io::Result
             command.env(JOURNAL_STREAM, identity(pipe.writer())?);
         }
     }
-    let is_terminal = stdout.is_none() || stderr.is_none();
-    tails.begin(OutputTail { source, is_terminal, ..OutputTail::default() });
+    tails.begin(OutputTail { source, is_terminal: *has_terminal, ..OutputTail::default() });
     Ok(())
 }
 
