@@ -75,7 +75,17 @@ const LINK_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub fn run(args: &RunConfig, workers: &[WorkerCommand], config: &Config) -> anyhow::Result<ExitCode> {
     process::deployment::record_initial();
     process::deployment::enter_pinned(args, &config.data_dir);
-    preflight::check(args, workers, config)?;
+    let checked = preflight::check(args, workers, config);
+    // The cluster records each run of a job with a name, so it must hear of one that can't start.
+    if let Some(app) =
+        args.with.as_ref().filter(|_| checked.is_err() && args.app_name.is_some() && !args.restart)
+    {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        return runtime
+            .block_on(Box::pin(process::sidecar::run(args, app, config, checked)))
+            .map(ExitCode::from);
+    }
+    checked?;
     preflight::create_directories(args, config)?;
     if let Some(default) = &args.replaced_data_dir {
         volume::link_default(config, default)?;
@@ -88,7 +98,7 @@ pub fn run(args: &RunConfig, workers: &[WorkerCommand], config: &Config) -> anyh
     };
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let code = match &args.with {
-        Some(app) => runtime.block_on(Box::pin(process::sidecar::run(args, app, config))),
+        Some(app) => runtime.block_on(Box::pin(process::sidecar::run(args, app, config, Ok(())))),
         None => runtime.block_on(Box::pin(run_with_node(args, config, program, manager))),
     };
     runtime.shutdown_timeout(ROLLBACK_TIMEOUT);

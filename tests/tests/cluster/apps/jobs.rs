@@ -65,6 +65,16 @@ fn a_failed_job_is_reported_until_it_succeeds() {
     assert!(quire_fails(&site.app_command(&["remove", "shop.invoices"])).contains("no app is recorded"));
 }
 
+/// Regression: it kept the result of its last success.
+#[test]
+fn a_job_whose_program_is_missing_has_failed() {
+    let site = Site::with_script(TestCluster::start(1, &[]), "exec sleep 600");
+    assert_eq!(site.run_job(1, "true"), Some(0));
+    assert_eq!(site.spawn(1, JOB, &["./missing"]).child.wait().unwrap().code(), Some(1));
+    site.expect_job(1, json!({ "/last/failed": true, "/failures": 1 }));
+    site.expect_hint("./missing", true);
+}
+
 #[test]
 fn a_job_that_is_lost_with_its_machine_has_failed() {
     let mut site = Site::with_script(TestCluster::start(3, &[]), "exec sleep 600");

@@ -95,8 +95,14 @@ fn primary(state: &HeartbeatState) -> Option<&AppHeartbeat> {
     state.response.as_ref()?.primary.as_ref()
 }
 
-/// Runs a job once, or a worker whenever the app is here. Returns the exit status.
-pub(crate) async fn run(args: &RunConfig, app: &str, config: &Config) -> anyhow::Result<u8> {
+/// Runs a job once, or a worker whenever the app is here. Returns the exit status. If `checked` is an error, this only
+/// reports that.
+pub(crate) async fn run(
+    args: &RunConfig,
+    app: &str,
+    config: &Config,
+    checked: anyhow::Result<()>,
+) -> anyhow::Result<u8> {
     let (mut signals, relay) = (Signals::new()?, Relay::new()?);
     let first = AppHeartbeat { app: app.to_owned(), ..AppHeartbeat::default() };
     // Fails at once if this user may not use the node.
@@ -125,7 +131,10 @@ pub(crate) async fn run(args: &RunConfig, app: &str, config: &Config) -> anyhow:
     let sidecar =
         Sidecar { args, config, app, heartbeats, report, relay: relay.as_ref().map(Relay::variable) };
     relay.into_iter().for_each(|relay| drop(tokio::spawn(relay.run())));
-    let mut ended = Box::pin(sidecar.supervise(&mut signals)).await;
+    let mut ended = match checked {
+        Ok(()) => Box::pin(sidecar.supervise(&mut signals)).await,
+        Err(mistake) => Err(mistake),
+    };
     if let (Err(error), Ok((_, 0))) = (output.flush(&mut signals).await, &ended) {
         ended = Err(error);
     }
