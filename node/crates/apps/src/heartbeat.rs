@@ -53,10 +53,23 @@ pub struct PrimaryState {
     pub exits: u64,
     /// `None` if they don't fit into a message, or aren't UTF-8.
     pub paths: Option<AppPaths>,
+    /// The release that its app runs, which its workers use too. Runners up to 0.6.0 don't say.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub release: Option<LinkedRelease>,
     /// Twice the number of its searches for stray files; odd during one.
     pub searches: u64,
     /// The first files that the last search has found: those that were written on this standby.
     pub stray_files: Vec<String>,
+}
+
+/// A release behind a link.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinkedRelease {
+    /// The link that a deploy switches.
+    pub link: String,
+    /// The release's directory. The link may lead to another one by now.
+    pub target: String,
 }
 
 /// The flags that a sidecar takes from the primary.

@@ -16,7 +16,7 @@ use crate::config::{MAX_RELEASE_BYTES, RunConfig};
 use crate::system::env_file::{self, EnvFiles, VariableChanges};
 use anyhow::{Context as _, bail, ensure};
 use quire_node_apps::PassedStart;
-use quire_node_apps::heartbeat::AppPaths;
+use quire_node_apps::heartbeat::{AppPaths, LinkedRelease};
 use quire_node_apps::release::{AppRelease, AppVariables, PinnedRelease, ReleaseHistory, StartOrigin};
 use quire_node_core::faults::FaultCause;
 use quire_node_local::faults::{self, RaisedFault, Remediable};
@@ -83,9 +83,15 @@ fn release_link() -> Option<&'static Path> {
     PATH.as_ref()?.ancestors().find(|path| path.is_symlink())
 }
 
-/// The release that is deployed, if there is such a link.
-pub(super) fn link_target() -> Option<PathBuf> {
-    release_link()?.canonicalize().ok()
+/// The same by a path that all runners on this machine agree on.
+fn canonical_link() -> Option<String> {
+    let link = release_link()?;
+    link.parent()?.canonicalize().ok()?.join(link.file_name()?).into_os_string().into_string().ok()
+}
+
+/// The directory of the app's release, if this worker's is behind the same link.
+pub(super) fn shared_release(app: Option<LinkedRelease>) -> Option<PathBuf> {
+    app.filter(|app| canonical_link().as_ref() == Some(&app.link)).map(|app| app.target.into())
 }
 
 /// What changes with each deploy, even one of the same release.
@@ -101,7 +107,7 @@ fn read_stamp() -> DeployStamp {
     let files = env_file::paths().into_iter().map(|path| path.metadata());
     let found = link.map(Path::symlink_metadata).into_iter().chain(files).flatten();
     let times = found.map(|it| (it.mtime(), it.mtime_nsec())).collect();
-    DeployStamp { target: link_target(), times }
+    DeployStamp { target: link.and_then(|link| link.canonicalize().ok()), times }
 }
 
 /// Where a path would lead if the link had this target.
@@ -346,6 +352,12 @@ impl Deployment {
             file.store(Some(pinned));
         }
         pinned.earlier.clone()
+    }
+
+    /// The release of the last start.
+    pub(super) fn started_release(&self) -> Option<LinkedRelease> {
+        let target = self.history.started()?.target.as_ref()?.to_str()?.to_owned();
+        Some(LinkedRelease { link: canonical_link()?, target })
     }
 
     /// Whether the release of the last start is known to warm up with errors.

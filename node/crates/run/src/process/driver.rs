@@ -20,6 +20,7 @@ use crate::cluster::node_process::NodeProcess;
 use crate::system::systemd;
 use nix::sys::signal::Signal;
 use quire_node_apps::health::ProbeHistory;
+use quire_node_apps::heartbeat::LinkedRelease;
 use quire_node_apps::machine::{AppEvent, AppMachine, RunPolicy};
 use quire_node_apps::probe::{AddressCheck, HealthFailure};
 use quire_node_apps::{AppPhase, Ending, ExitCause, RunReport, printable};
@@ -58,6 +59,7 @@ struct Start<'a> {
     process: Option<RunningApp>,
     /// When the first of those was spawned.
     began: Option<Instant>,
+    release: Option<LinkedRelease>,
     probes: ProbeHistory,
     /// Why the last probe has failed.
     failure: Option<String>,

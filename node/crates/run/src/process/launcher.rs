@@ -15,6 +15,7 @@ use crate::system::env_file;
 use crate::system::parent::PARENT_PID_VARIABLE;
 use anyhow::Context as _;
 use quire_node_apps::PassedStart;
+use quire_node_apps::heartbeat::LinkedRelease;
 use quire_node_apps::output::OutputSource;
 use quire_node_apps::release::StartOrigin;
 use quire_node_core::faults::FaultCause;
@@ -163,6 +164,11 @@ impl<'a> Launcher<'a> {
             Some((program, write_mode))
         });
         own.unwrap_or_else(|| (self.program.clone(), self.write_mode.clone()))
+    }
+
+    /// See [`Deployment::started_release`].
+    pub(super) fn started_release(&self) -> Option<LinkedRelease> {
+        lock(&self.deployment).started_release()
     }
 
     /// See [`Deployment::warms_up`].

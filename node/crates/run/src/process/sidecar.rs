@@ -20,7 +20,7 @@ use crate::system::systemd::Relay;
 use crate::unreplicated::FileMonitor;
 use anyhow::{Context as _, anyhow, bail};
 use nix::sys::signal::Signal;
-use quire_node_apps::heartbeat::{AppHeartbeat, AppPaths, PrimaryState};
+use quire_node_apps::heartbeat::{AppHeartbeat, AppPaths, LinkedRelease, PrimaryState};
 use quire_node_apps::release::StartOrigin;
 use quire_node_apps::{AppPhase, Ending, ExitRecord, RunReport, Whereabouts, printable};
 use quire_node_engine::config::Config;
@@ -151,17 +151,15 @@ pub(crate) async fn run(
 impl Sidecar<'_> {
     async fn supervise(&self, signals: &mut Signals) -> anyhow::Result<(Ending, u8)> {
         let (is_worker, mut backoff) = (self.args.restart, Duration::ZERO);
-        let (mut args, mut last_instance) = (self.args.clone(), None);
         loop {
             let joined = tokio::select! {
                 signal = signals.next_stop() => return Ok((ending_of(signal), 128 + signal as u8)),
                 joined = async { sleep(backoff).await; self.join().await } => joined?,
             };
-            let Some((instance, paths)) = joined else { return Ok((Ending::Retired, 0)) };
-            // A release that is deployed while the app runs hasn't had its release command, so the worker doesn't restart in it.
-            if is_worker && last_instance.replace(instance) != Some(instance) {
-                args.kept_release = deployment::link_target();
-            }
+            let Some((instance, paths, release)) = joined else { return Ok((Ending::Retired, 0)) };
+            // The link may already lead to a release that hasn't had its release command, or that has failed.
+            let kept_release = deployment::shared_release(release).filter(|_| is_worker);
+            let args = RunConfig { kept_release, ..self.args.clone() };
             let began = Instant::now();
             let exit = self.run_process(&args, instance, paths, signals).await;
             self.heartbeats.update(|next| next.claim = None);
@@ -217,8 +215,8 @@ impl Sidecar<'_> {
         });
     }
 
-    /// Waits until the primary admits this runner. Returns its instance and its paths; `None` if a job is skipped.
-    async fn join(&self) -> anyhow::Result<Option<(PrimaryInstance, AppPaths)>> {
+    /// Waits until the primary admits this runner. Returns its instance, paths and release; `None` if a job is skipped.
+    async fn join(&self) -> anyhow::Result<Option<(PrimaryInstance, AppPaths, Option<LinkedRelease>)>> {
         let (heartbeats, is_worker) = (&self.heartbeats, self.args.restart);
         let admitted = async {
             loop {
@@ -246,14 +244,14 @@ impl Sidecar<'_> {
             }
         };
         heartbeats.update(|next| next.locates = true);
-        let (claim, PrimaryState { paths, exits, .. }) = tokio::select! {
+        let (claim, PrimaryState { paths, exits, release, .. }) = tokio::select! {
             biased;
             admitted = admitted => admitted,
             skipped = self.explain_wait() => return skipped.map(|()| None),
         };
         let paths = paths
             .with_context(|| format!("the paths of {} are too many for --with, or aren't UTF-8", self.app))?;
-        Ok(Some((PrimaryInstance { claim, exits }, paths)))
+        Ok(Some((PrimaryInstance { claim, exits }, paths, release)))
     }
 
     /// Says why the process doesn't start. Returns only for a job: it is skipped, or fails.

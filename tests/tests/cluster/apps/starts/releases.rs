@@ -172,13 +172,23 @@ fn a_worker_restarts_in_the_release_of_its_app() {
     }
     let site = Site::with_releases();
     let _workers = site.spawn_workers(r#"basename "$(pwd -P)" | tee -a ../batches >../worker"#);
-    site.switch_all("v2", &[]);
     let batches = || fs::read_to_string(site.file(1, "batches")).unwrap();
-    let before = batches().lines().count();
-    site.wait("further batches", || batches().lines().count() >= before + 2);
-    assert!(!batches().contains("v2"), "{}", batches());
+    let expect_old_batches = || {
+        let before = batches().lines().count();
+        site.wait("further batches", || batches().lines().count() >= before + 2);
+        assert!(batches().lines().all(|release| release == "v1"), "{}", batches());
+    };
+    site.switch_all("v2", &["broken"]);
+    expect_old_batches();
+    quire_fails(&site.app_command(&["move", "web"]));
+    expect_old_batches();
+
+    // That ends the pin.
+    site.switch_all("v3", &[]);
+    site.expect_hint("release v1 on node 1, v3 on node 2", true);
+    expect_old_batches();
     quire_json(&site.app_command(&["move", "web"]));
-    site.wait_text(2, "worker", "v2");
+    site.wait_text(2, "worker", "v3");
 }
 
 /// Regression: it took the app back to the first release, and exited 0.

@@ -199,6 +199,7 @@ impl<'a> Driver<'a> {
             // The working directory follows the deploys.
             if phase.serves() {
                 primary.paths = sidecar::paths_of(args).or(primary.paths.take());
+                primary.release.clone_from(&self.start.release);
                 primary.is_unproven = !self.machine.admits_workers();
             }
             next.claim = self.start.claim;
@@ -238,6 +239,7 @@ impl<'a> Driver<'a> {
                 self.start.process = Some(process);
                 self.update_report(|report| report.since = report.since.or(Some(unix_millis())));
                 if kind == ProcessKind::Main {
+                    self.start.release = app.launcher.started_release();
                     self.start.probes = ProbeHistory::new(app.launcher.warms_up());
                     self.probe(Duration::ZERO);
                 }
