@@ -1,4 +1,4 @@
-"""Makes a start exit, respond with errors, or take long, as its machine, release, variables or image say (starts.rs)."""
+"""Makes a start exit, respond with errors, or take long, as its machine or its deployment says (starts.rs)."""
 
 import contextlib
 import os
