@@ -39,7 +39,7 @@ impl ProxyCapacity {
     pub(super) fn admit(&self, client: &TcpStream) -> Option<OwnedSemaphorePermit> {
         // The supervisor may have taken more than the reserve.
         let permit =
-            self.connections.clone().try_acquire_owned().ok().filter(|_| leaves_descriptors(client, 16));
+            self.connections.clone().try_acquire_owned().ok().filter(|_| leaves_descriptors(client, 24));
         if permit.is_none() {
             self.refused.notify_one();
         }
