@@ -21,7 +21,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Keeps the names up to date, for as long as the node runs.
 pub async fn learn(node: Arc<Node>) {
-    let (mut responded, mut stored) = (BTreeSet::new(), node.names.of(|_| true));
+    let (mut responded, mut stored) = (BTreeSet::new(), node.names.loaded.clone());
     for poll in 0_u64.. {
         if poll.is_multiple_of(REFRESH_POLLS) {
             responded.clear();

@@ -88,6 +88,8 @@ pub struct MemberNames {
     path: PathBuf,
     own: (NodeId, String),
     others: Mutex<BTreeMap<NodeId, String>>,
+    /// What the cache file held when this node started.
+    pub(crate) loaded: BTreeMap<NodeId, String>,
     /// The profiles of the nodes that have responded since this one started; `None` for an earlier version.
     pub(crate) profiles: Mutex<BTreeMap<NodeId, Option<Profile>>>,
     /// The members that didn't respond to their last poll.
@@ -98,10 +100,12 @@ impl MemberNames {
     pub(crate) fn load(directory: &Path, own: (NodeId, String)) -> MemberNames {
         let path = directory.join("names");
         let stored = std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let loaded: BTreeMap<NodeId, String> = stored.unwrap_or_default();
         MemberNames {
             path,
             own,
-            others: Mutex::new(stored.unwrap_or_default()),
+            others: Mutex::new(loaded.clone()),
+            loaded,
             profiles: Mutex::default(),
             unreachable: Mutex::default(),
         }
