@@ -267,14 +267,17 @@ fn a_lone_node_serves_nothing_until_a_doubtful_file_is_adopted() {
     for _ in 0..2 {
         test.start_node(1);
         let why = wait_fenced(&test, 1);
-        assert!(
-            why.contains(&format!("quire restore {} --db app --force", kept(&test, 1)[0].display())),
-            "{why}"
-        );
+        let file = kept(&test, 1).remove(0);
+        assert!(why.contains(&format!("it is kept as {}", file.display())), "{why}");
         let response =
             http::post(&test.node(1).http, "/db/query?db=app&level=none", &json!([COUNT]).to_string());
         assert!(!response.body.contains("values"), "{response:?}");
-        assert!(!quire(&test, &["status"]).0);
+        let command = format!("quire restore {} --db app --force", file.display());
+        test.wait("`quire status` to show the command", || {
+            let (is_healthy, printed) = quire(&test, &["status"]);
+            assert!(!is_healthy, "{printed}");
+            printed.contains(&command)
+        });
         test.stop(1);
     }
     test.start_node(1);
