@@ -165,7 +165,7 @@ fn verify_archive(machine: &Machine) {
 fn the_readme_protects_an_app_as_printed() {
     let Some(site) = Site::new() else { return };
     let block = Page::read("README.md").blocks.remove(0).text.replace("10.0.0.", &site.subnet);
-    let [init, found, invite, join] = Vec::from_iter(block.lines())[..] else { panic!("{block}") };
+    let [init, found, invite, join, rehearse] = Vec::from_iter(block.lines())[..] else { panic!("{block}") };
     let [first, others @ ..] = [1, 2, 3].map(|n| site.prepare(n));
     let start = |machine: &Machine, command: &str, port: u16| {
         machine.run(&format!(
@@ -179,7 +179,8 @@ fn the_readme_protects_an_app_as_printed() {
     };
     first.run("mkdir uploads");
     start(&first, init, 8000);
-    first.run("until grep OPTIONS ../quire.log; do sleep 0.1; done; curl -fsS -X POST localhost:8000/tea");
+    first.run("until grep 'passes as a health check' ../quire.log; do sleep 0.1; done");
+    first.run("curl -fsS -X POST localhost:8000/tea");
     let file = first.run("kill -INT $(<../pid); until cat quire.toml; do sleep 0.1; done");
     // These machines share their ports.
     let file = file.replace("0.0.0.0", "localhost").replace(&format!("{}1", site.subnet), "localhost");
@@ -193,8 +194,14 @@ fn the_readme_protects_an_app_as_printed() {
         start(node, join, 8080);
     }
     wait_healthy(&first, 3);
+    let app = file.lines().find_map(|line| line.strip_prefix("app = ")).expect(&file);
+    let serves = |node: &Machine| node.try_run("curl -fs localhost:8000").is_ok();
+    first.run(&rehearse.replace("APP", app));
+    assert!(others.iter().any(serves) && !serves(&first));
+    first.run(&format!("quire app move {app} --to 1"));
+    wait_healthy(&first, 3);
     drop(first);
-    wait("a failover", || others.iter().any(|node| node.try_run("curl -fs localhost:8000").is_ok())).unwrap();
+    wait("a failover", || others.iter().any(serves)).unwrap();
     assert_eq!(order(&others[0], "milk"), "v1 tea milk");
 }
 
