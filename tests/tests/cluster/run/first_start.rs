@@ -65,7 +65,10 @@ fn check_data(shops: &[Shop; 3], layout: &str) {
     let logs = || Vec::from_iter(shops.iter().map(Shop::log)).join("\n");
     let (has_files, instances) =
         (layout.contains("--files"), if layout.contains("--single") { 1 } else { 3 });
-    shops[0].wait("the app", || logs().matches("serves").count() >= instances);
+    // The app prints its line in several writes.
+    let has_served =
+        |shop: &&Shop| shop.log().split_once("serves").is_some_and(|(_, rest)| rest.contains('\n'));
+    shops[0].wait("the app", || shops.iter().filter(has_served).count() >= instances);
     let expected = if has_files { "serves ['real'] real" } else { "serves ['real']" };
     assert_eq!(logs().matches(expected).count(), instances, "{}", logs());
     for shop in shops {
