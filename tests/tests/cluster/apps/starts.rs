@@ -56,7 +56,8 @@ impl Site {
             site.switch(node, "v1", &[]);
             fs::write(site.file(node, "env"), "COLOR=red").unwrap();
             site.start_release_with(node, flags);
-            site.expect("ok", "", json!({ "node": "1" }));
+            // A release is recorded only once its start has passed.
+            site.expect("ok", "", json!({ "node": "1", "state": "running" }));
         }
         site.expect("ok", "", json!({ "ready": Vec::from_iter((2..=nodes).map(|node| node.to_string())) }));
         site

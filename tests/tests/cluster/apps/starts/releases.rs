@@ -215,8 +215,6 @@ fn a_failover_prefers_the_release_and_the_variables_that_ran_last() {
         return;
     }
     let mut site = Site::with_linked(3, &[]);
-    // Only a start that has passed is recorded.
-    site.expect("ok", "", json!({ "node": "1", "state": "running" }));
     site.switch(2, "v2", &[]);
     fs::write(site.file(3, "env"), "COLOR=blue").unwrap();
     site.expect_hint("on node 2: it has release v2, but the active machine runs v1", true);
