@@ -121,12 +121,12 @@ fn releases_may_have_the_same_name_and_each_move_runs_the_command() {
         return;
     }
     let mut site = Site::with_linked(2, &["--release-command", MIGRATE]);
-    site.switch_all("later/v1", &[]);
-    site.end(1, Signal::SIGTERM);
-    site.start_release_with(1, &["--release-command", MIGRATE]);
-    site.expect("ok", "", json!({ "node": "2", "state": "running", "ready": ["1"] }));
-    assert_eq!(site.migrations(), "v1,v1");
     quire_json(&site.app_command(&["move", "web"]));
+    assert_eq!(site.migrations(), "v1,v1");
+    site.expect("ok", "", json!({ "node": "2", "state": "running", "ready": ["1"] }));
+    site.switch_all("later/v1", &[]);
+    site.end(2, Signal::SIGTERM);
+    site.wait("the failover", || site.starts_on(1) == 2);
     assert_eq!(site.migrations(), "v1,v1,v1");
 }
 
