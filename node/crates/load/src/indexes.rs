@@ -193,7 +193,7 @@ fn text(row: &Row<'_>, column: &str) -> Result<Option<String>> {
     Ok(row.get_ref(column)?.as_bytes_or_null()?.map(|bytes| String::from_utf8_lossy(bytes).into_owned()))
 }
 
-/// Describes an index that a `VACUUM` on the node would corrupt. It sorts all indexes anew that aren't `BINARY`.
+/// Describes an index that a `VACUUM` on the node would corrupt. It rebuilds all indexes that aren't `BINARY`.
 pub fn reordered_by_vacuum(db: &Connection) -> Result<Option<String>> {
     let _snapshot = db.unchecked_transaction()?;
     for index in StoredIndex::list(db, "main", None)?.iter().filter(|index| index.is_collated()) {

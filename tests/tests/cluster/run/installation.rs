@@ -15,7 +15,7 @@ fn variables_are_read_as_by_systemd() {
 
 /// Regression: a restarted timer ran its daily job again.
 #[test]
-fn a_timer_is_left_alone_or_created_anew() {
+fn a_timer_is_left_alone_or_recreated() {
     let script = r#"
         install_at() {
             printf '%s\n' 'app = "shop"' 'run_as = "shop"' 'command = "true"' \
