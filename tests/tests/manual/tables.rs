@@ -101,7 +101,9 @@ fn the_table_of_exit_statuses_is_complete() {
         common.into_iter().map(|(_, status)| status).chain(["0", "1", "2", "128 + N"].map(String::from));
     assert_same(rows("exit-status.md", "status").into_iter().map(|(status, _)| status), common);
     // `quire run` exits with its app's status, and its exceptions have a table of their own.
-    let own = own.into_iter().filter(|(module, _)| module != "run");
+    let (run, own): (Vec<_>, Vec<_>) = own.into_iter().partition(|(module, _)| module == "run");
+    let run = run.into_iter().map(|(_, status)| status).chain(["128 + N".to_owned()]);
+    assert_same(rows("exit-status.md", "case").into_iter().map(|(_, status)| status), run);
     let by_module = |(command, status): (String, _)| (command.rsplit(' ').next().unwrap().to_owned(), status);
     assert_same(rows("exit-status.md", "command").into_iter().map(by_module), own);
 }
