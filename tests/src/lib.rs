@@ -21,6 +21,7 @@ pub mod powercut;
 pub mod receiver;
 pub mod released;
 pub mod samples;
+pub mod seaweedfs;
 mod skip;
 pub mod sqlite;
 pub mod standby;

@@ -10,14 +10,15 @@ use quire_tests::archive::location;
 use quire_tests::chaos::ephemeral::{Container, Platform};
 use quire_tests::chaos::store::{Store, set_faults};
 use quire_tests::cluster::{TestCluster, unique_loopback_address};
-use quire_tests::hosts::skip;
-use quire_tests::toolchains::{require, run_step};
+use quire_tests::toolchains::run_step;
 use quire_tests::{
-    KillOnDrop, MAX_SCALED_TIMEOUT, Programs, admin, breakpoint, for_each_release, http, is_long, poll, wait,
+    KillOnDrop, MAX_SCALED_TIMEOUT, Programs, admin, breakpoint, for_each_release, http, is_long, poll,
+    seaweedfs, wait,
 };
 use serde_json::{Value, json};
+use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 fn mock(faults: &Value) -> Platform {
     let platform = Platform::new(Store::server(None).unwrap()).unwrap();
@@ -59,24 +60,10 @@ fn overlapping_replacements_lose_nothing() {
 
 #[test]
 fn real_store_seaweedfs_hands_an_archive_over() {
-    if let Err(why) = require("weed", "version") {
-        return skip(&why.to_string());
-    }
-    let (ip, dir) = (unique_loopback_address(), tempfile::tempdir().unwrap());
-    // SeaweedFS names its sockets in /tmp by their ports alone, so these must differ from those in object_stores.rs.
-    let arguments = format!(
-        "server -dir=. -ip={ip} -ip.bind={ip} -master.peers=none -master.telemetry=false \
-         -master.volumeSizeLimitMB=64 -volume.max=100 -s3 \
-         -s3.port=9001 -master.port=9334 -volume.port=8081 -filer.port=8889"
-    );
-    let mut server = Command::new("weed");
-    server.args(arguments.split(' ')).current_dir(dir.path()).stdout(Stdio::null()).stderr(Stdio::null());
-    server.env("AWS_ACCESS_KEY_ID", "key").env("AWS_SECRET_ACCESS_KEY", "secret");
-    let store = Store::Server(format!("{ip}:9001"), KillOnDrop(server.spawn().unwrap()));
-    let mut create = Command::new("curl");
-    create.args("--fail --noproxy * -X PUT --aws-sigv4 aws:amz:us-east-1:s3 --user key:secret".split(' '));
-    create.arg(format!("http://{ip}:9001/bucket"));
-    wait("the bucket", || run_step(&mut create).is_ok()).unwrap();
+    let address = SocketAddr::new(unique_loopback_address(), 9001);
+    let dir = tempfile::tempdir().unwrap();
+    let Some(server) = seaweedfs::start(address, dir.path()) else { return };
+    let store = Store::Server(address.to_string(), server);
     replace_repeatedly(Platform::new(store).unwrap());
 }
 

@@ -9,7 +9,7 @@ use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster, unique_loopback_address
 use quire_tests::hosts::{skip, stock};
 use quire_tests::http::{get, post, request};
 use quire_tests::toolchains::{litestream, require, run_step};
-use quire_tests::{KillOnDrop, programs, retry, wait};
+use quire_tests::{KillOnDrop, programs, retry, seaweedfs, wait};
 use serde_json::{Value, json};
 use std::io::Read as _;
 use std::net::IpAddr;
@@ -47,17 +47,6 @@ impl S3 {
 
     fn with_server(_server: KillOnDrop, ip: IpAddr, dir: tempfile::TempDir) -> S3 {
         S3 { _server, ip, address: format!("{ip}:9000"), dir, node: None, variables: Vec::new(), url: &URL }
-    }
-
-    /// Starts a real store, which must listen on port 9000 of the address that replaces `IP`. `None` if it is missing.
-    fn start_real(program: &str, arguments: &str) -> Option<S3> {
-        require(program, "version").inspect_err(|why| skip(&why.to_string())).ok()?;
-        let (ip, dir) = (unique_loopback_address(), tempfile::tempdir().unwrap());
-        let mut server = Command::new(program);
-        server.args(arguments.replace("IP", &ip.to_string()).split(' ')).current_dir(dir.path());
-        server.env("AWS_ACCESS_KEY_ID", "key").env("AWS_SECRET_ACCESS_KEY", "secret");
-        server.env("AZURITE_ACCOUNTS", "account:a2V5").stdout(Stdio::null()).stderr(Stdio::null());
-        Some(S3::with_server(KillOnDrop(server.spawn().unwrap()), ip, dir))
     }
 
     /// Sends a control request to the server.
@@ -781,8 +770,7 @@ fn a_new_disk_continues_an_archive_in_a_store() {
 }
 
 /// Sends every kind of request: small and multipart uploads, a restart, a lease check, a takeover and restores.
-fn check_real_store(mut store: S3, create_bucket: &mut Command) {
-    wait("the bucket", || run_step(create_bucket).is_ok()).unwrap();
+fn check_real_store(mut store: S3) {
     store.variables.push(("AWS_READ_TIMEOUT", "60".into()));
     for count in [1, 400] {
         store.start_node();
@@ -833,13 +821,9 @@ fn check_witness(store: &S3) {
 
 #[test]
 fn real_store_seaweedfs() {
-    let arguments = "server -dir=. -ip=IP -ip.bind=IP -master.peers=none -master.telemetry=false \
-                     -master.volumeSizeLimitMB=64 -volume.max=100 -s3 -s3.port=9000";
-    let Some(store) = S3::start_real("weed", arguments) else { return };
-    let mut create = Command::new("curl");
-    create.args("--fail --noproxy * -X PUT --aws-sigv4 aws:amz:us-east-1:s3 --user key:secret".split(' '));
-    create.arg(format!("http://{}/bucket", store.address));
-    check_real_store(store, &mut create);
+    let (ip, dir) = (unique_loopback_address(), tempfile::tempdir().unwrap());
+    let Some(server) = seaweedfs::start((ip, 9000).into(), dir.path()) else { return };
+    check_real_store(S3::with_server(server, ip, dir));
 }
 
 #[test]
@@ -852,8 +836,15 @@ signature = base64.b64encode(hmac.digest(b"key", "\n".join(lines).encode(), "sha
 server = http.client.HTTPConnection(sys.argv[1])
 server.request("PUT", "/account/bucket?restype=container", None, {**headers, "authorization": "SharedKey account:" + signature})
 sys.exit(server.getresponse().status != 201)"#;
-    let arguments = "--blobHost IP --blobPort 9000 --disableTelemetry --skipApiVersionCheck";
-    let Some(mut store) = S3::start_real("azurite-blob", arguments) else { return };
+    if let Err(why) = require("azurite-blob", "version") {
+        return skip(&why.to_string());
+    }
+    let (ip, dir) = (unique_loopback_address(), tempfile::tempdir().unwrap());
+    let arguments = format!("--blobHost {ip} --blobPort 9000 --disableTelemetry --skipApiVersionCheck");
+    let mut server = Command::new("azurite-blob");
+    server.args(arguments.split(' ')).current_dir(dir.path()).stdout(Stdio::null()).stderr(Stdio::null());
+    server.env("AZURITE_ACCOUNTS", "account:a2V5");
+    let mut store = S3::with_server(KillOnDrop(server.spawn().unwrap()), ip, dir);
     store.url = "az://bucket/site/one";
     store.variables = vec![
         ("AZURE_STORAGE_ACCOUNT_NAME", "account".into()),
@@ -863,7 +854,8 @@ sys.exit(server.getresponse().status != 201)"#;
     ];
     let mut create = Command::new("/usr/bin/python3");
     create.args(["-c", CREATE, &store.address]);
-    check_real_store(store, &mut create);
+    wait("the bucket", || run_step(&mut create).is_ok()).unwrap();
+    check_real_store(store);
 }
 
 /// `aws s3 sync` and rclone preserve file names, but stores and directories use different layouts.
