@@ -2,6 +2,8 @@
 //! faults and measures the pauses.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+use crate::encryption::new_key;
+use quire_node_archive::key::KEY_VARIABLE;
 use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::archive::location;
 use quire_tests::chaos::disk::{self, Disk};
@@ -85,6 +87,14 @@ impl Pair {
         node.set_flags(&[&self.flags, "--node-name", name]);
         node.env = self.store.environment();
         id
+    }
+
+    /// Sets the archive and its keys for a node's next start.
+    fn set_archive(&mut self, id: u64, url: &str, keys: &str) {
+        let node = self.test.node_mut(id);
+        node.set_flags(&[CALM, &format!("--node-name m{id} --witness --archive {url}")]);
+        node.env = self.store.environment();
+        node.env.push((KEY_VARIABLE.into(), keys.into()));
     }
 
     fn set_faults(&self, faults: &Value) {
@@ -562,6 +572,38 @@ fn the_witness_moves_with_the_archive() {
     });
     pair.test.kill(1);
     pair.write(2);
+}
+
+/// Regression: the switch needed a response from the peer.
+#[test]
+fn a_survivor_rotates_the_key_and_a_peer_that_lacks_it_reports_that() {
+    let (first, second) = ("age+s3://bucket/first", "age+s3://bucket/second");
+    let old = new_key();
+    let both = format!("{},{old}", new_key());
+    let mut pair = Pair::prepare(&[]);
+    pair.set_archive(1, first, &old);
+    pair.set_archive(2, first, &old);
+    pair.test.cluster.start().unwrap();
+    pair.assert_whole(1);
+    pair.test.kill(1);
+    pair.write(2);
+    pair.test.stop(2);
+    pair.set_archive(2, first, &both);
+    pair.test.start_node(2);
+    pair.write(2);
+    quire_json(&["config", "set", "archive", second, "--http-addr", &pair.test.node(2).http]);
+    pair.test.wait("the new archive", || pair.test.node(2).store()["archive"]["url"] == second);
+
+    pair.test.start_node(1);
+    pair.wait_summary(2, &["the archive fails on node m1", "lacks the key"]);
+    pair.test.stop(1);
+    pair.set_archive(1, second, &both);
+    pair.test.start_node(1);
+    pair.write(1);
+    pair.test.stop(2);
+    pair.set_archive(2, second, &both);
+    pair.rejoin(2);
+    pair.wait_archived(1);
 }
 
 #[test]
