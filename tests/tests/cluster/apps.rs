@@ -625,7 +625,8 @@ fn a_failed_move_returns_the_app() {
     let mut site = Site::with_web();
     fs::write(site.file(2, "broken"), "").unwrap();
     fs::write(site.file(3, "slow"), "").unwrap();
-    for (flags, why) in [(["2", "300"], "exit status: 3"), (["3", "2"], "wasn't healthy within 2s")] {
+    // A start on node 3 counts as failed only if it has begun before the timeout, which takes seconds on a busy machine.
+    for (flags, why) in [(["2", "300"], "exit status: 3"), (["3", "15"], "wasn't healthy within 15s")] {
         let error = quire_fails(&site.app_command(&["move", "web", "--to", flags[0], "--timeout", flags[1]]));
         assert!(error.contains("sent back to node 1") && error.contains(why), "{error}");
         assert!(error.contains("journalctl -u quire-web"), "{error}");
