@@ -12,7 +12,7 @@
 //! never compressed. An abort may lose that line, so a client that checks for it sends `errorline`; the body then ends
 //! normally.
 //!
-//! An app's files are [converted](crate::backup::convert) in a copy on the node's disk. If that fails, the database is
+//! An app's files are [converted](sqlar::convert) in a copy on the node's disk. If that fails, the database is
 //! sent as it is, with `x-quire-warning`: a disk that is nearly full must not prevent a backup.
 //!
 //! `x-quire-checksum` is always that of the unconverted database. With `checkdefault`, the response has

@@ -3,7 +3,7 @@
 //! so a move ends even if its caller or the leader is lost. A new leader restarts its timeout. A second move
 //! replaces the first. Unless the app has passed its start by then, it returns to the first one's node if it fails.
 //!
-//! A runner with an untried `--release` gets the same move, through [`request_trial`].
+//! A runner with an untried `--release` gets the same move, through `request_trial`.
 
 use super::{CHANGE_TIMEOUT, fetch, request, request_timeout, update};
 use crate::cluster::client::{LeaderError, attempt, call_leader};
