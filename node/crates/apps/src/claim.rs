@@ -18,7 +18,7 @@
 //! contact that a majority has had with an earlier leader. Each grant and each renewal needed a quorum, so none is later.
 //! Until a majority has reported that time, the leader counts from the start of its term.
 
-use crate::data::RequestedPaths;
+use crate::data::{RequestedPaths, Vacancy};
 use crate::release::ReleaseDifference;
 use quire_node_core::lease::Who;
 use std::collections::{BTreeMap, BTreeSet};
@@ -192,14 +192,13 @@ impl ClaimTable {
         requests.map(|((_, node), (_, paths))| (*node, paths.clone())).collect()
     }
 
-    /// Records a request, and returns for how long the claim is known to have been free. An expired claim counts as free for
-    /// ever, since its holder is lost. A new leader can't tell that from a released one.
-    pub fn observe_vacancy(&mut self, app: &str, now: Instant) -> Duration {
-        match self.claims.get(app).and_then(|claim| claim.renewed) {
-            Some(renewed) if now.saturating_duration_since(renewed) >= EXPIRY => Duration::MAX,
-            Some(_) => Duration::ZERO,
-            None => now.saturating_duration_since(*self.vacant_since.entry(app.to_owned()).or_insert(now)),
-        }
+    /// Records a request, and returns for how long the claim is known to have been free.
+    pub fn observe_vacancy(&mut self, app: &str, now: Instant) -> Vacancy {
+        let (since, has_expired) = match self.claims.get(app).and_then(|claim| claim.renewed) {
+            Some(renewed) => (renewed + EXPIRY, now >= renewed + EXPIRY),
+            None => (*self.vacant_since.entry(app.to_owned()).or_insert(now), false),
+        };
+        Vacancy { duration: now.saturating_duration_since(since), has_expired }
     }
 
     /// Handles a node's request to run an app, and reserves the claim if it is free.
@@ -386,14 +385,16 @@ mod tests {
     fn a_vacancy_begins_anew_with_each_release() {
         let mut now = Instant::now();
         let mut table = table(now);
+        let vacancy = |duration, has_expired| Vacancy { duration, has_expired };
         for number in [7, 8] {
-            assert_eq!(table.observe_vacancy(APP, now), Duration::ZERO);
+            assert_eq!(table.observe_vacancy(APP, now), vacancy(Duration::ZERO, false));
             now += EXPIRY;
-            assert_eq!(table.observe_vacancy(APP, now), EXPIRY);
+            assert_eq!(table.observe_vacancy(APP, now), vacancy(EXPIRY, false));
             request(&mut table, 1, now);
             table.grant(APP, who(1), number, now);
-            assert_eq!(table.observe_vacancy(APP, now), Duration::ZERO);
-            assert_eq!(table.observe_vacancy(APP, now + EXPIRY), Duration::MAX);
+            assert_eq!(table.observe_vacancy(APP, now), vacancy(Duration::ZERO, false));
+            assert_eq!(table.observe_vacancy(APP, now + EXPIRY), vacancy(Duration::ZERO, true));
+            assert_eq!(table.observe_vacancy(APP, now + 2 * EXPIRY), vacancy(EXPIRY, true));
             table.release(APP, who(1));
         }
     }

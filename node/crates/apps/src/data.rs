@@ -4,8 +4,10 @@
 //! removes paths, by starting the app with other flags:
 //!
 //! - A runner with a new path imports nothing until it has the claim, or the last holder has added that path.
-//! - On another node, a runner whose paths differ isn't ready. It leaves a free claim to the last holder, unless that is
-//!   lost or stays away for [`HOLDER_TIMEOUT`].
+//! - On another node, a runner whose paths differ isn't ready. It leaves a free claim to the last holder, unless that
+//!   stays away for [`HOLDER_TIMEOUT`].
+//! - A claim also expires if its holder is killed or stalls, and that machine may be back soon. So a runner with a new path
+//!   waits then too. One that only lacks a path has nothing to import, and takes over at once.
 //! - If such a runner starts the app after all, it adds its paths, but removes none. The app is degraded while it lacks one.
 //!
 //! The app may have left the machine with its uploads, as in the first step of a rolling restart. So a runner that adds only
@@ -67,6 +69,15 @@ pub struct RequestedPaths {
     pub is_impaired: bool,
 }
 
+/// For how long a claim has been free, and why.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Vacancy {
+    /// Zero while the claim is held.
+    pub duration: Duration,
+    /// Whether its holder has failed to renew it. A new leader can't tell that from a release.
+    pub has_expired: bool,
+}
+
 /// What a machine can bring to an app's first start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -118,14 +129,12 @@ impl AppData {
         paths.is_subset(&self.paths)
     }
 
-    /// The nodes to which `node` must leave a claim that has been free for this long. `requests` are the current ones of all nodes.
-    pub fn awaited(
-        &self,
-        node: u64,
-        requests: &BTreeMap<u64, RequestedPaths>,
-        vacancy: Duration,
-    ) -> Vec<u64> {
+    /// The nodes to which `node` must leave a free claim. `requests` are the current ones of all nodes.
+    pub fn awaited(&self, node: u64, requests: &BTreeMap<u64, RequestedPaths>, vacancy: Vacancy) -> Vec<u64> {
         let Some(own) = requests.get(&node).filter(|own| own.paths != self.paths) else { return Vec::new() };
+        if vacancy.has_expired && self.may_import(&own.paths) {
+            return Vec::new();
+        }
         let adds_only_directories = self.paths.is_subset(&own.paths)
             && own.paths.difference(&self.paths).all(|name| name.ends_with('/'));
         let own_files = own.new_files.filter(|_| adds_only_directories);
@@ -137,10 +146,10 @@ impl AppData {
             (is_last && files > 0, files, is_last, id)
         };
         let is_awaited = |id: &u64| {
-            let is_reserved = self.holder == Some(*id) && vacancy < HOLDER_TIMEOUT;
+            let is_reserved = self.holder == Some(*id) && vacancy.duration < HOLDER_TIMEOUT;
             let Some(own_files) = own_files else { return is_reserved };
             match requests.get(id) {
-                None => is_reserved || vacancy < FORMER_HOLDER_TIMEOUT,
+                None => is_reserved || vacancy.duration < FORMER_HOLDER_TIMEOUT,
                 Some(other) if other.paths == self.paths => {
                     is_reserved || self.holders().any(|it| it == *id) && !other.is_impaired
                 }

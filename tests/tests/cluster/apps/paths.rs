@@ -2,6 +2,7 @@
 
 use super::{IDLE, Site};
 use nix::sys::signal::Signal;
+use quire_node_apps::claim::EXPIRY;
 use quire_tests::admin::{quire, quire_json};
 use quire_tests::hosts::stock;
 use serde_json::json;
@@ -100,6 +101,32 @@ fn the_last_holder_imports_an_added_dir() {
 #[test]
 fn the_last_holder_imports_added_files() {
     the_last_holder_imports(FILES);
+}
+
+/// Regression: once the claim had expired, the standby imported an empty database and an empty directory.
+#[test]
+fn a_last_holder_that_is_killed_in_its_restart_still_imports() {
+    for flags in [DB, FILES] {
+        let mut site = Site::new(3);
+        // A new leader wouldn't know of the expiry.
+        let holder = if site.test.leader() == 2 { 3 } else { 2 };
+        site.put_order(holder, "real");
+        site.deploy(holder, &[]);
+        site.expect("ok", "", json!({ "state": "running" }));
+        site.deploy(1, flags);
+        site.expect("warning", "its command adds", json!({ "standby": ["1"] }));
+        site.test.kill(holder);
+        site.end(holder, Signal::SIGKILL);
+        // The claim must expire, and the standby must have time to request it.
+        std::thread::sleep(2 * EXPIRY);
+        site.expect("degraded", "", json!({ "state": "down" }));
+        site.test.start_node(holder);
+        // A command that finds no node would start its own.
+        site.test.leader();
+        site.deploy(holder, flags);
+        site.expect("ok", "", json!({ "state": "running", "node": holder.to_string(), "ready": ["1"] }));
+        site.wait_order(1, "real");
+    }
 }
 
 /// Regression: a rolling restart that began with the active machine imported a standby's directory, and set the uploads aside.

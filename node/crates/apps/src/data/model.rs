@@ -1,7 +1,7 @@
-//! An exhaustive check of [`AppData`] on three nodes. Runners stop and start in any order, with or without the flag for one
+//! An exhaustive check of [`AppData`] on three nodes. Runners stop, die and start in any order, with or without the flag for one
 //! directory, and the app gets uploads wherever it runs. The claim is granted to one runner at a time, as `machine/model.rs` checks.
 
-use super::{AppData, FORMER_HOLDER_TIMEOUT, HOLDER_TIMEOUT, PathNames, RequestedPaths};
+use super::{AppData, FORMER_HOLDER_TIMEOUT, HOLDER_TIMEOUT, PathNames, RequestedPaths, Vacancy};
 use quire_node_core::faults::Severity;
 use stateright::{Checker, Model, Property};
 use std::collections::BTreeMap;
@@ -22,14 +22,14 @@ struct World {
     /// Where the app ran last, and whether with the flag.
     last_run: (usize, bool),
     is_replicated: bool,
-    vacancy: Duration,
+    vacancy: Vacancy,
     violation: Option<&'static str>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
     Start { has_flag: bool },
-    Stop,
+    Stop { is_clean: bool },
     ImportAsStandby,
     Grant,
     Upload,
@@ -75,13 +75,13 @@ impl World {
     fn import(&mut self, node: usize, scenario: &Scenario) {
         let (last, is_new) = (self.last_run.0, !self.is_replicated);
         let counts = |id: usize| scenario.old_node != Some(id);
-        if is_new && self.vacancy < HOLDER_TIMEOUT {
+        if is_new && self.vacancy.duration < HOLDER_TIMEOUT {
             let has_more = self.has_run[node] && self.files[node] > 0 && self.files[last] == 0;
             let is_compared = self.runners[last] == Some(true) && counts(node) && counts(last);
             self.require(node == last || has_more && is_compared, "only an empty last holder is overruled");
         }
         for other in (0..NODES).filter(|other| is_new && counts(node) && counts(*other)) {
-            let is_gone = self.runners[other].is_none() && self.vacancy >= FORMER_HOLDER_TIMEOUT;
+            let is_gone = self.runners[other].is_none() && self.vacancy.duration >= FORMER_HOLDER_TIMEOUT;
             let has_more = self.has_run[other] && self.files[other] > self.files[node];
             let has_current = node == last && self.files[node] > 0;
             self.require(is_gone || !has_more || has_current, "the most uploads are imported");
@@ -97,7 +97,7 @@ impl World {
         }
         self.data = self.data.after_start(node as u64, &paths(has_flag));
         self.has_run[node] = true;
-        (self.is_running, self.last_run, self.vacancy) = (true, (node, has_flag), Duration::ZERO);
+        (self.is_running, self.last_run, self.vacancy) = (true, (node, has_flag), Vacancy::default());
     }
 
     fn check_runner(&mut self, node: usize, has_flag: bool, scenario: &Scenario) {
@@ -121,7 +121,7 @@ impl World {
             _ => HOLDER_TIMEOUT,
         };
         let can_start = present.iter().any(|node| !self.waits(*node, scenario));
-        self.require(present.is_empty() || self.vacancy < limit || can_start, "each wait ends");
+        self.require(present.is_empty() || self.vacancy.duration < limit || can_start, "each wait ends");
     }
 }
 
@@ -139,7 +139,7 @@ impl Model for Scenario {
             is_running: true,
             last_run: (0, false),
             is_replicated: false,
-            vacancy: Duration::ZERO,
+            vacancy: Vacancy::default(),
             violation: None,
         };
         vec![with_files([0; NODES]), with_files([1, MAX_FILES, 0])]
@@ -147,8 +147,11 @@ impl Model for Scenario {
 
     fn actions(&self, _: &World, actions: &mut Vec<Self::Action>) {
         use Action::*;
-        let all = [Start { has_flag: false }, Start { has_flag: true }, Stop, ImportAsStandby, Grant, Upload];
-        actions.extend((0..NODES).flat_map(|node| all.map(|action| (node, action))));
+        let starts = [false, true].map(|has_flag| Start { has_flag });
+        let stops = [false, true].map(|is_clean| Stop { is_clean });
+        for action in starts.into_iter().chain(stops).chain([ImportAsStandby, Grant, Upload]) {
+            actions.extend((0..NODES).map(|node| (node, action)));
+        }
         actions.extend([FORMER_HOLDER_TIMEOUT, HOLDER_TIMEOUT].map(|time| (0, Wait(time))));
     }
 
@@ -156,9 +159,11 @@ impl Model for Scenario {
         let mut world = before.clone();
         match (action, world.runners[node]) {
             (Action::Start { has_flag }, None) => world.runners[node] = Some(has_flag),
-            (Action::Stop, Some(_)) => {
+            (Action::Stop { is_clean }, Some(_)) => {
                 world.runners[node] = None;
-                world.is_running &= world.last_run.0 != node;
+                if world.is_running && world.last_run.0 == node {
+                    (world.is_running, world.vacancy.has_expired) = (false, !is_clean);
+                }
             }
             (Action::ImportAsStandby, Some(true)) => {
                 let may_import = world.data.may_import(&paths(true));
@@ -172,7 +177,9 @@ impl Model for Scenario {
             (Action::Upload, _) if world.is_running && world.last_run.0 == node && !world.is_replicated => {
                 world.files[node] = MAX_FILES.min(world.files[node] + 1);
             }
-            (Action::Wait(time), _) if !world.is_running => world.vacancy = world.vacancy.max(time),
+            (Action::Wait(time), _) if !world.is_running => {
+                world.vacancy.duration = world.vacancy.duration.max(time);
+            }
             _ => return None,
         }
         match self.without {
@@ -219,7 +226,7 @@ fn removed_safeguards_have_counterexamples() {
 fn awaited(former: RequestedPaths, last: RequestedPaths) -> [Vec<u64>; 2] {
     let data = AppData::default().after_start(0, &paths(false)).after_start(1, &paths(false));
     let requests = BTreeMap::from([(0, former), (1, last)]);
-    [1, 0].map(|node| data.awaited(node, &requests, Duration::ZERO))
+    [1, 0].map(|node| data.awaited(node, &requests, Vacancy::default()))
 }
 
 #[test]
@@ -235,7 +242,17 @@ fn a_machine_with_files_need_not_be_recorded_as_a_former_holder() {
     let with = |files| RequestedPaths { paths: paths(true), new_files: Some(files), is_impaired: false };
     let (data, requests) =
         (AppData::default().after_start(1, &paths(false)), [(0, with(8)), (1, with(0))].into());
-    assert_eq!([1, 0].map(|node| data.awaited(node, &requests, Duration::ZERO)), [vec![0], vec![]]);
+    assert_eq!([1, 0].map(|node| data.awaited(node, &requests, Vacancy::default())), [vec![0], vec![]]);
+}
+
+#[test]
+fn only_a_runner_with_a_new_path_waits_after_an_expiry() {
+    for (has_flag, awaited) in [(true, vec![1]), (false, vec![])] {
+        let data = AppData::default().after_start(1, &paths(!has_flag));
+        let own = RequestedPaths { paths: paths(has_flag), new_files: None, is_impaired: true };
+        let vacancy = Vacancy { duration: Duration::ZERO, has_expired: true };
+        assert_eq!(data.awaited(0, &[(0, own)].into(), vacancy), awaited);
+    }
 }
 
 #[test]

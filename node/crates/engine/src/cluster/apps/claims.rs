@@ -109,7 +109,7 @@ pub(crate) async fn serve(
     });
     let must_wait = match record.claimant() {
         // This node has stalled, and is about to renew its claim.
-        _ if vacancy == Duration::MAX && node.claims.holds_app(app) && is_sole_voter(node) => true,
+        _ if vacancy.has_expired && node.claims.holds_app(app) && is_sole_voter(node) => true,
         Some(target) => target != who.node,
         None if awaited.iter().any(|holder| node.raft_status().peers.contains_key(holder)) => true,
         // That version never says that it is impaired, as it is once the app's files are converted. So no other node
