@@ -98,8 +98,9 @@ fn stopped(fixture: &Fixture) {
         assert!(verdict.starts_with(&format!("refused {n} ")), "{verdict}");
         assert!(verdict.contains("lease"), "the error names the cause: {verdict}");
         fixture.must_write(&mut stopped_app);
-        // With its busy timeout of 0, even a short wait for a lock fails.
-        fixture.must_write_with_retries(&mut same_node_app);
+        // With a busy timeout of 0, even a short wait for a lock would fail.
+        same_node_app.rows("PRAGMA busy_timeout = 5000").unwrap();
+        fixture.must_write(&mut same_node_app);
         [stopped_app, same_node_app, other].into_iter().for_each(App::quit);
     }
     fixture.check();
