@@ -1,6 +1,7 @@
 //! `--ephemeral`: one container without a disk replaces another.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+use crate::encryption::new_key;
 use anyhow::ensure;
 use nix::sys::signal::Signal;
 use quire_node::now;
@@ -69,10 +70,6 @@ fn real_store_seaweedfs_hands_an_archive_over() {
 
 #[test]
 fn an_encrypted_archive_is_handed_over_only_to_a_node_with_its_key() {
-    let new_key = || {
-        let line = String::from_utf8(admin::quire(&["archive-key"]).stdout).unwrap();
-        line.trim().split_once('=').unwrap().1.to_owned()
-    };
     let mut platform = mock(&json!({}));
     platform.variables.push(("QUIRE_ARCHIVE".into(), "age+s3://bucket/archive".into()));
     platform.variables.push((KEY_VARIABLE.into(), new_key()));
@@ -103,7 +100,13 @@ fn a_frozen_container_that_wakes_up_acknowledges_nothing() {
             platform.thaw(&mut old);
             let response =
                 http::post(&old.api(), "/db/execute?db=app", r#"["INSERT INTO orders VALUES (0)"]"#);
-            ensure!(response.body.contains("can't confirm that the archive is its own"), "{response:?}");
+            let refusal = "can't confirm that the archive is its own";
+            if response.status == 408 {
+                // The app has had the write lock, while its own commit was waiting for that refusal.
+                wait("the app's refusal", || old.log().contains(refusal))?;
+            } else {
+                ensure!(response.body.contains(refusal), "{response:?}");
+            }
             inject(platform, &json!({}));
             wait("the old container to stand by", || old.log().contains("stands by"))?;
             let late =
