@@ -4,6 +4,7 @@
 //!
 //! `DIR/db/.synced-HASH` links to `no` until then, and to `yes` afterwards. The hash is that of the names of the app and the
 //! directory, so a new release's path or a recreated container doesn't count as a first time.
+//! The machine that imports the directory sets it only when that has ended, as the import may be given up.
 //! Files that a job has written on a standby were never replicated either, so they set the link back.
 //!
 //! A machine with a new data directory can't tell outdated copies from files that were never imported, so those

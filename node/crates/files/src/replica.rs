@@ -380,6 +380,7 @@ impl Replica {
                 table.execute("BEGIN IMMEDIATE")?;
                 store.position.verify(&replica.roots, &table)?;
                 commit_takeover(&replica.roots, &table, &owners)?;
+                replica.roots.iter().for_each(|root| root.first_sync.set_pending(false));
             }
             replica.lock_files = abridge(replica.roots.iter().flat_map(lock_files));
             (replica.table, replica.role) = (Some(table), Role::Active(Box::new(store)));

@@ -157,14 +157,15 @@ impl<'a> Restore<'a> {
                 .is_some_and(|indexed| root.tree.fingerprint(name).is_some_and(|now| now.precedes(indexed)))
         };
         let is_rolled_back = self.keeps_changes && wanted.keys().any(|name| is_older(name));
+        let is_imported = self.table.owners()?.get(&root.label).is_some_and(|owner| owner.is_complete);
         // Before the first import has ended, the database isn't the newer state.
-        if is_rolled_back && self.table.owners()?.get(&root.label).is_some_and(|owner| owner.is_complete) {
+        if is_rolled_back && is_imported {
             self.keeps_changes = false;
         }
         if root.first_sync.is_pending() {
             self.first_sync_aside = Some(root.aside().join(super::first_sync::ASIDE_NAME));
         }
-        self.apply(wanted).inspect(|_| root.first_sync.set_pending(false))
+        self.apply(wanted).inspect(|_| root.first_sync.set_pending(!is_imported))
     }
 
     /// Sets the stored files aside that a link to a database hides here, as the first flush replaces them.

@@ -343,6 +343,18 @@ fn an_import_commits_each_batch() {
     pair.check(&"the import");
 }
 
+/// Regression: its files were set aside like any local difference, under a healthy status.
+#[test]
+fn an_import_that_was_given_up_is_a_lost_import() {
+    let mut pair = Pair::new();
+    fs::write(pair.standby.path.join("upload"), "real").unwrap();
+    let dropped = FileTable::new(Connection::open_in_memory().unwrap(), true).unwrap().unwrap();
+    baseline::restore(&mut None, &pair.standby, &dropped, true, &pair.progress).unwrap();
+    pair.follow();
+    let aside = pair.standby.aside().join(crate::first_sync::ASIDE_NAME);
+    assert_eq!(fs::read_to_string(aside.join("upload")).unwrap(), "real");
+}
+
 #[test]
 fn a_standby_that_lags_too_far_compares_all_files() {
     let mut pair = with_directories(2);
