@@ -6,9 +6,9 @@
 //! - A runner with a new path imports nothing until it has the claim, or the last holder has added that path.
 //! - On another node, a runner whose paths differ isn't ready. It leaves a free claim to the last holder, unless that
 //!   stays away for [`HOLDER_TIMEOUT`].
-//! - A claim also expires if its holder is killed or stalls, and that machine may be back soon. So a runner with a new path
-//!   waits then too. One that only lacks a path has nothing to import, and takes over at once.
 //! - If such a runner starts the app after all, it adds its paths, but removes none. The app is degraded while it lacks one.
+//! - A claim expires if its holder is killed or stalls, and that machine may be back soon. So a runner with a new path waits
+//!   after an expiry too. One that only lacks a path has nothing to import, and doesn't wait then.
 //!
 //! The app may have left the machine with its uploads, as in the first step of a rolling restart. So a runner that adds only
 //! directories counts their files, and says so in each request for the claim. A last holder with any files imports them: another
