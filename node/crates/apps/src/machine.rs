@@ -393,7 +393,9 @@ impl AppMachine {
             observation;
         self.has_standby = has_standby;
         self.has_ready_standby = has_ready_standby && self.policy.single;
-        self.is_target = destination == AppDestination::Here;
+        if destination != AppDestination::Unknown {
+            self.is_target = destination == AppDestination::Here;
+        }
         if self.is_target {
             self.begin_trial();
         }

@@ -31,6 +31,27 @@ fn a_release_that_responds_with_errors_gets_no_request() {
     });
 }
 
+/// Regression: the target took the leader's silence for the end of the move, and let the waiting requests in.
+#[test]
+fn a_release_with_errors_gets_no_request_while_there_is_no_leader() {
+    if !have_app() {
+        return;
+    }
+    under_load(&mut Site::with_web(), |site| {
+        let signal_others = |signal| [1, 3].map(|node| site.test.node(node).signal(signal).unwrap());
+        fs::write(site.file(2, "sick"), "").unwrap();
+        std::thread::scope(|scope| {
+            // With a timeout, errors don't end a move.
+            scope.spawn(|| quire(&site.app_command(&["move", "web", "--to", "2", "--timeout", "200"])));
+            site.expect("degraded", "status 500", json!({ "node": "2", "moving_to": "2" }));
+            signal_others(Signal::SIGSTOP);
+            site.wait("the claim's loss", || site.commands[&2].stderr_text().contains("lost its claim"));
+            fs::remove_file(site.file(2, "sick")).unwrap();
+            signal_others(Signal::SIGCONT);
+        });
+    });
+}
+
 #[test]
 fn a_second_move_cancels_the_first() {
     if !have_app() {

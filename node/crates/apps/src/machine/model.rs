@@ -23,7 +23,7 @@ use super::{
 use crate::health::ProbeVerdict;
 use crate::record::{AppMove, MoveEnd, MoveStage, MoveTimes, WORKER_UPTIME};
 use crate::release::{PassedReleases, ReleaseHistory, StartOrigin};
-use crate::{CRASH_LOOP_FAILURES, Ending, Whereabouts};
+use crate::{CRASH_LOOP_FAILURES, Ending, Placement, Whereabouts};
 use actions::{Action, FAULTS, LONG_TIMERS, PROMPT, TIMERS};
 use defect::Defect;
 use stateright::{Checker, HasDiscoveries, Model, Property};
@@ -70,6 +70,8 @@ enum Safeguard {
     SingleTrial,
     /// A failover prefers the release that has run last.
     Rank,
+    /// A move doesn't count as over just because the leader is silent.
+    UnknownDestination,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

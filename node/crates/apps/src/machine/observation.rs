@@ -15,6 +15,8 @@ pub enum AppDestination {
     Elsewhere,
     /// The same, as a move has failed.
     Back,
+    /// No leader has responded, so a move that was under way may still be.
+    Unknown,
 }
 
 /// What a runner learns at regular intervals: the leader's view of the app, and of deploys on its own machine.
@@ -41,17 +43,19 @@ pub struct AppObservation {
 }
 
 impl AppObservation {
-    /// Interprets a response of the leader.
+    /// Interprets a response of the leader, or its absence.
     pub fn new(
-        placement: &Placement,
+        placement: Option<&Placement>,
         is_vacant: bool,
         has_passed_release: bool,
         deploys: u64,
     ) -> AppObservation {
+        let destination = placement.map_or(AppDestination::Unknown, Placement::destination);
+        let placement = placement.cloned().unwrap_or_default();
         AppObservation {
             holder: placement.holder,
             is_vacant,
-            destination: placement.destination(),
+            destination,
             has_standby: placement.has_standby,
             has_ready_standby: placement.has_ready_standby,
             has_passed_elsewhere: placement.passed.is_some(),
@@ -71,7 +75,7 @@ impl Placement {
     /// Why the app has to leave the node that asks, if it has to.
     pub fn why_leave(&self) -> Option<(ExitCause, &'static str)> {
         match self.destination() {
-            AppDestination::Anywhere | AppDestination::Here => None,
+            AppDestination::Anywhere | AppDestination::Here | AppDestination::Unknown => None,
             AppDestination::Back => Some((ExitCause::Other, "the move has failed")),
             AppDestination::Elsewhere if self.is_reverting => Some((ExitCause::Revert, REVERT_REQUESTED)),
             AppDestination::Elsewhere => Some(match self.evacuation {

@@ -244,8 +244,7 @@ impl App<'_> {
             return (origin, response.releases);
         }
         // The node is of 0.5.0 or earlier.
-        let placement = self.placement();
-        let is_move = placement.target == Whereabouts::Here && placement.is_moving_out;
+        let is_move = self.placement().is_some_and(|it| it.target == Whereabouts::Here && it.is_moving_out);
         (if is_move { StartOrigin::Move } else { StartOrigin::Other }, response.releases)
     }
 
@@ -261,9 +260,9 @@ impl App<'_> {
         Some(hex(&hmac::sign(&key, &[b"variables", variables_hash].concat()).as_ref()[..8]))
     }
 
-    /// The leader's last view of the app.
-    pub(super) fn placement(&self) -> Placement {
-        self.summaries.borrow().as_ref().and_then(|summary| summary.placement.clone()).unwrap_or_default()
+    /// The leader's view of the app, if it has responded to the node's last request for that.
+    pub(super) fn placement(&self) -> Option<Placement> {
+        self.summaries.borrow().as_ref()?.placement.clone()
     }
 
     /// Whether no leader has responded to the node's last request for that.

@@ -35,6 +35,7 @@ pub(super) enum Action {
     EndRound,
     MoveHere,
     Deploy,
+    MissLeader,
 }
 
 use Action::*;
@@ -85,7 +86,7 @@ impl Scenario {
             Expire => host.claim == Claim::Held,
             EndRound => host.has_round,
             MoveHere | Deploy => host.machine.phase().stands_by() && world.last_move.is_none(),
-            Observe | Kill | Stop | Interrupt => true,
+            Observe | Kill | Stop | Interrupt | MissLeader => true,
         }
     }
 
@@ -166,6 +167,7 @@ impl Scenario {
                 world.hosts[n].has_round = false;
                 world.step(n, AppEvent::RoundOver);
             }
+            MissLeader => self.miss_leader(world, n),
             MoveHere => self.begin_move(world, n)?,
             Deploy => {
                 if world.hosts[world.holder()?].machine.phase() != AppPhase::Healthy {
@@ -269,6 +271,14 @@ impl Scenario {
             has_passed_release: self.has_passed_release(world, n),
             deploys: world.hosts[n].is_deployed.into(),
         };
+        world.step(n, AppEvent::Observed(observation));
+    }
+
+    /// The leader doesn't respond to one of the node's requests.
+    fn miss_leader(&self, world: &mut World, n: usize) {
+        let placement = (!self.has(Safeguard::UnknownDestination)).then(Placement::default);
+        let (has_passed, deploys) = (self.has_passed_release(world, n), world.hosts[n].is_deployed.into());
+        let observation = AppObservation::new(placement.as_ref(), false, has_passed, deploys);
         world.step(n, AppEvent::Observed(observation));
     }
 

@@ -131,6 +131,21 @@ fn a_failed_move_returns_to_its_release() {
     }
 }
 
+/// Regression: a release that responds with errors got the requests that had waited for its move.
+#[test]
+fn a_move_outlasts_a_silent_leader() {
+    let faults = &[Action::Deploy, Action::MissLeader];
+    for defect in [Defect::None, Defect::RespondsWithErrors, Defect::NeverHealthy] {
+        assert_eq!(Scenario { faults, max_faults: 2, ..deploy(defect) }.check(), None);
+    }
+    let update = update(Defect::RespondsWithErrors, &[Action::MissLeader]);
+    assert_eq!(update.check(), None);
+    assert_eq!(
+        Scenario { omitted: Some(Safeguard::UnknownDestination), ..update }.check(),
+        Some("a move gives no request to a start that may fail")
+    );
+}
+
 #[test]
 fn a_deploy_succeeds_only_if_the_whole_release_works() {
     for defect in RELEASE_DEFECTS {

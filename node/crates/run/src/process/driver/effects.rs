@@ -100,7 +100,7 @@ impl<'a> Driver<'a> {
                 AppEffect::MarkRequired => self.update_report(|report| report.is_optional = false),
                 AppEffect::DropPin => app.launcher.drop_pin(),
                 AppEffect::ReviewPin => {
-                    if let Some(passed) = app.placement().passed {
+                    if let Some(passed) = app.placement().and_then(|placement| placement.passed) {
                         app.launcher.record_pass_elsewhere(passed);
                     }
                 }

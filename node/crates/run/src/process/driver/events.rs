@@ -91,7 +91,8 @@ impl Driver<'_> {
     }
 
     pub(super) fn on_summary(&mut self) {
-        let placement = self.app.placement();
+        let response = self.app.placement();
+        let placement = response.clone().unwrap_or_default();
         self.app.proxy.set_moving(placement.target != Whereabouts::Nowhere);
         if let Some((cause, reason)) = placement.why_leave()
             && self.start.claim.is_some()
@@ -114,7 +115,8 @@ impl Driver<'_> {
         }
         let is_vacant = self.held_at.elapsed() >= HANDOVER_DELAY;
         let deploys = self.app.launcher.deployed.borrow().deploys;
-        let observation = AppObservation::new(&placement, is_vacant, self.app.has_passed_release(), deploys);
+        let observation =
+            AppObservation::new(response.as_ref(), is_vacant, self.app.has_passed_release(), deploys);
         self.step(AppEvent::Observed(observation));
     }
 

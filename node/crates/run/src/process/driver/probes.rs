@@ -70,7 +70,7 @@ impl Driver<'_> {
     }
 
     fn waits(&self, process: &RunningApp) -> AppWaits {
-        let placement = self.app.placement();
+        let placement = self.app.placement().unwrap_or_default();
         let transaction = placement.is_blocked.then(|| BlockingTransaction {
             is_overdue: placement.overdue_writer.is_some(),
             is_foreign: placement.overdue_writer.is_some_and(|pid| process.is_foreign(pid)),
