@@ -172,7 +172,7 @@ impl AppData {
         app: &str,
         label: impl Fn(u64) -> String,
     ) -> Option<AppFault> {
-        let holder = self.holder.filter(|holder| *holder != node).map(label);
+        let holder = self.holder.filter(|holder| *holder != node).map(&label);
         let restart = holder.map(|it| format!("restart the command on node {it} with the same flags"));
         let (level, problem, remedy) = match self.after_start(node, paths).missing.first() {
             Some(path) => {
@@ -184,11 +184,18 @@ impl AppData {
             // A rolling restart may wait for `quire status` to succeed before it goes on to the last holder.
             None => {
                 let added = flag(paths.difference(&self.paths).next()?);
-                (
-                    Severity::Warning,
-                    format!("its command adds {added}"),
-                    format!("To import that path, {}", restart?),
-                )
+                let mut advice = format!(
+                    "To import that path from where the app ran last, {}. If that machine is lost and no other is \
+                     ready, a standby with the path waits a minute for it, and then imports its own content",
+                    restart?
+                );
+                if self.former_holders.contains(&node) {
+                    advice += &format!(
+                        ". The app has also run on node {}. Other content there is kept, and the status will say how to use it",
+                        label(node)
+                    );
+                }
+                (Severity::Warning, format!("its command adds {added}"), advice)
             }
         };
         Some(AppFault { cause: FaultCause::PathsDiffer, level, problem, remedy: Some(remedy) })

@@ -54,10 +54,13 @@ impl Site {
         site
     }
 
+    fn status(&self) -> String {
+        String::from_utf8(quire(&["status", "--http-addr", &self.test.node(1).http]).stdout).unwrap()
+    }
+
     /// Runs the commands in the status that begin with these words.
     fn follow_advice(&self, programs: &[&str]) {
-        let status =
-            String::from_utf8(quire(&["status", "--http-addr", &self.test.node(1).http]).stdout).unwrap();
+        let status = self.status();
         for program in programs {
             let command = status.split('`').find(|it| it.starts_with(program)).expect(&status);
             assert!(Command::new("sh").args(["-c", command]).status().unwrap().success(), "{command}");
@@ -120,6 +123,7 @@ fn a_last_holder_that_is_killed_in_its_restart_still_imports() {
         // The claim must expire, and the standby must have time to request it.
         std::thread::sleep(2 * EXPIRY);
         site.expect("degraded", "", json!({ "state": "down" }));
+        assert!(site.status().contains("waits a minute"), "{}", site.status());
         site.test.start_node(holder);
         // A command that finds no node would start its own.
         site.test.leader();
