@@ -133,6 +133,16 @@ fn a_last_holder_that_is_killed_in_its_restart_still_imports() {
     }
 }
 
+#[test]
+fn a_machine_that_has_finished_its_import_has_no_lost_import() {
+    let mut site = Site::with_orders(FILES);
+    site.hand_over();
+    site.put_uploads(1, &["stray"]);
+    site.deploy(1, FILES);
+    site.wait("the file to be set aside", || !site.file(1, "data/stray").exists());
+    site.expect("ok", "", json!({ "node": "2", "ready": ["1"] }));
+}
+
 /// Regression: a rolling restart that began with the active machine imported a standby's directory, and set the uploads aside.
 #[test]
 fn added_files_come_from_the_machine_with_the_uploads_in_any_order() {
