@@ -101,7 +101,7 @@ fn a_frozen_container_that_wakes_up_acknowledges_nothing() {
             let response =
                 http::post(&old.api(), "/db/execute?db=app", r#"["INSERT INTO orders VALUES (0)"]"#);
             let refusal = "can't confirm that the archive is its own";
-            if response.status == 408 {
+            if response.body.contains("waiting for another writer") {
                 // The app has had the write lock, while its own commit was waiting for that refusal.
                 wait("the app's refusal", || old.log().contains(refusal))?;
             } else {
@@ -118,6 +118,7 @@ fn a_frozen_container_that_wakes_up_acknowledges_nothing() {
                 "nothing is set aside"
             );
             platform.wait_serving(&mut new)?;
+            // Order 0 has no upload, so this would find it.
             platform.check(&new)?;
             // The old container's uploads have diverged, and it must still be able to return.
             platform.stop(&mut new)?;
