@@ -278,6 +278,9 @@ class Files:
             put(name, os.O_TRUNC, new)
 
     def shared_change(self, name: str, old: bytes) -> Change:
+        # An earlier run may have been killed just after it had truncated the file.
+        if not old:
+            return Change("rewrite", f"data/{name}", 0, self.shared_content())
         (kind,) = self.random.choices(list(SHARED_CHANGES), SHARED_CHANGES.values())
         path, offset, record = f"data/{name}", self.random.randrange(len(old)), self.random.randbytes(RECORD_BYTES)
         if kind == "close":
