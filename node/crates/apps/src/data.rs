@@ -184,15 +184,11 @@ impl AppData {
             // A rolling restart may wait for `quire status` to succeed before it goes on to the last holder.
             None => {
                 let added = flag(paths.difference(&self.paths).next()?);
-                let mut advice = format!(
-                    "To import that path from where the app ran last, {}. If that machine is lost and no other is \
-                     ready, a standby with the path waits a minute for it, and then imports its own content",
-                    restart?
-                );
-                if self.former_holders.contains(&node) {
+                let mut advice = format!("To import that path from where the app ran last, {}", restart?);
+                if !self.former_holders.is_empty() {
+                    let nodes = Vec::from_iter(self.former_holders.iter().copied().map(label)).join(", ");
                     advice += &format!(
-                        ". The app has also run on node {}. Other content there is kept, and the status will say how to use it",
-                        label(node)
+                        ". The app has also run on node {nodes}. Other content there is kept, and the status will say how to use it"
                     );
                 }
                 (Severity::Warning, format!("its command adds {added}"), advice)

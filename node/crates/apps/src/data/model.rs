@@ -245,15 +245,14 @@ fn a_machine_with_files_need_not_be_recorded_as_a_former_holder() {
     assert_eq!([1, 0].map(|node| data.awaited(node, &requests, Vacancy::default())), [vec![0], vec![]]);
 }
 
-/// The app has left node 0, and has the old flags on node 1.
+/// The app has left node 0, which may be down, and has the old flags on node 1.
 #[test]
 fn the_advice_names_each_machine_that_may_have_the_content() {
     let data = AppData::default().after_start(0, &paths(false)).after_start(1, &paths(false));
-    let advice = |node| data.fault(node, &paths(true), "", |id| format!("m{id}")).and_then(|it| it.remedy);
-    for (node, has_run) in [(0, true), (2, false)] {
-        let advice = advice(node).unwrap();
+    for node in [0, 2] {
+        let advice = data.fault(node, &paths(true), "", |id| format!("m{id}")).unwrap().remedy.unwrap();
         assert!(advice.contains("restart the command on node m1"), "{advice}");
-        assert_eq!(advice.contains(&format!("has also run on node m{node}")), has_run, "{advice}");
+        assert!(advice.contains("has also run on node m0."), "{advice}");
     }
 }
 

@@ -32,6 +32,7 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
         fault(AppReverting, "is stopped for a revert")
             .advise(&format!("If that was interrupted, {}", revert.remedy(name)))
     }));
+    let adds_path = |fault: &AppFault| fault.cause == PathsDiffer && fault.level == Severity::Warning;
     match app.state {
         _ if app.revert.is_some() => {}
         AppState::Running | AppState::Moving | AppState::Unhealthy => {}
@@ -55,12 +56,17 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
         {
             findings.push(fault(AppDown, "is down").advise(&restart));
         }
+        AppState::Down if app.ready.is_empty() && app.faults.iter().any(|it| adds_path(&it.item)) => {
+            let wait = "A standby with an added path waits a minute for the machine that ran the app last, and then \
+                        imports its own content";
+            findings.push(fault(AppDown, "is down").advise(&format!("{wait}. {see_output}")));
+        }
         AppState::Down => findings.push(fault(AppDown, "is down").advise(&see_output)),
     }
     for it in &app.faults {
         let AppFault { cause, level, problem, remedy } = &it.item;
         // A standby with an added path isn't ready, which matters only if no other one is.
-        let is_spare = *cause == PathsDiffer && *level == Severity::Warning && !app.ready.is_empty();
+        let is_spare = adds_path(&it.item) && !app.ready.is_empty();
         let level = if is_spare { Severity::Ok } else { *level };
         let node = label_of(members, &it.node);
         let what = match level {
