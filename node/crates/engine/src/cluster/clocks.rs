@@ -103,7 +103,7 @@ pub(super) async fn compare_founders(node: &Arc<Node>) {
     let (commit_clock, own) = (node.machine().commit_clock(), SteadyClock::read());
     let measure = async |address: String| {
         let sent_at = Instant::now();
-        offset(node, greet(node, &address).await.ok()?, sent_at, own)
+        Some(offset(time_in(node, greet(node, &address).await.ok()?)?, sent_at, own))
     };
     let others =
         Vec::from_iter(join_all(seeds(node).await.into_iter().map(measure)).await.into_iter().flatten());
@@ -132,16 +132,28 @@ fn correction(others: &[Difference], before: Option<i64>, log: Option<i64>) -> O
 
 /// Measures the offset of another node's clock. Earlier versions don't report their time.
 async fn difference(node: &Arc<Node>, id: u64, own: SteadyClock) -> Option<Difference> {
-    let sent_at = Instant::now();
-    offset(node, call(node, id, &PeerRequest::Hello, PROBE_TIMEOUT).await, sent_at, own)
+    probe(async { time_in(node, call(node, id, &PeerRequest::Hello, PROBE_TIMEOUT).await) }, own).await
 }
 
-/// The offset in a response that has just arrived, unless it is from this node.
-fn offset(node: &Node, response: PeerResponse, sent_at: Instant, own: SteadyClock) -> Option<Difference> {
-    let PeerResponse::Hello { node_id, time: Some(time), .. } = response else { return None };
+/// The offset of the time that a request returns, unless that takes too long. Its own timeout doesn't fire if this node stalls
+/// while the response arrives.
+async fn probe(request: impl Future<Output = Option<u64>>, own: SteadyClock) -> Option<Difference> {
+    let sent_at = Instant::now();
+    let difference = offset(request.await?, sent_at, own);
+    (sent_at.elapsed() <= PROBE_TIMEOUT).then_some(difference)
+}
+
+/// The time in a response, unless that is from this node.
+fn time_in(node: &Node, response: PeerResponse) -> Option<u64> {
+    let PeerResponse::Hello { node_id, time, .. } = response else { return None };
+    time.filter(|_| node_id != node.id())
+}
+
+/// The offset of a time that has just arrived.
+fn offset(time: u64, sent_at: Instant, own: SteadyClock) -> Difference {
     let one_way = sent_at.elapsed().as_millis() as i64 / 2;
     // Each of the times is truncated to milliseconds.
-    (node_id != node.id()).then(|| Difference { ahead: own.until(time) + one_way, margin: one_way + 3 })
+    Difference { ahead: own.until(time) + one_way, margin: one_way + 3 }
 }
 
 /// The correction that sets this node's clock to the median of all clocks.
@@ -214,6 +226,21 @@ mod tests {
     fn a_correction_is_as_exact_as_what_was_measured() {
         for margin in [2, 250] {
             assert_eq!(median(vec![Difference { ahead: 60_000, margin }; 2]), 60_000 - margin);
+        }
+    }
+
+    /// Regression: a correct clock seemed behind by the stall, and then outvoted this one together with a wrong clock.
+    #[tokio::test(start_paused = true)]
+    async fn a_response_that_has_waited_through_a_stall_is_ignored() {
+        for (stall_ms, expected) in [(100, Some(0)), (2000, None)] {
+            let request = async {
+                let time = crate::runtime::clock::unix_millis();
+                sleep(Duration::from_millis(stall_ms)).await;
+                Some(time)
+            };
+            let others = probe(request, SteadyClock::read()).await.into_iter().chain(clocks(&[-60_000]));
+            let others = Vec::from_iter(others);
+            assert_eq!(correction(&others, Some(0), None), expected, "{others:?}");
         }
     }
 
