@@ -171,9 +171,9 @@ fn median(mut clocks: Vec<Difference>) -> i64 {
 
 impl Difference {
     /// The correction that matches the other clock. It is rounded down, so that by that clock a transaction's timestamp
-    /// is never later than its commit.
+    /// is never later than its commit. A difference within the margin of error may be due to the delay alone.
     fn correction(&self) -> i64 {
-        if self.ahead.abs() > SKEW_TOLERANCE_MS { self.ahead - self.margin } else { 0 }
+        if self.ahead.abs() > SKEW_TOLERANCE_MS.max(self.margin) { self.ahead - self.margin } else { 0 }
     }
 }
 
@@ -241,6 +241,18 @@ mod tests {
             let others = probe(request, SteadyClock::read()).await.into_iter().chain(clocks(&[-60_000]));
             let others = Vec::from_iter(others);
             assert_eq!(correction(&others, Some(0), None), expected, "{others:?}");
+        }
+    }
+
+    /// A founder's requests have no short timeout, as they include a handshake.
+    #[tokio::test(start_paused = true)]
+    async fn a_difference_within_its_margin_of_error_is_not_corrected() {
+        for (ahead, is_corrected) in [(0, false), (60_000, true)] {
+            let (own, sent_at) = (SteadyClock::read(), Instant::now());
+            let time = crate::runtime::clock::unix_millis() + ahead;
+            sleep(Duration::from_secs(2)).await;
+            let other = offset(time, sent_at, own);
+            assert_eq!(median(vec![other; 2]) != 0, is_corrected, "{other:?}");
         }
     }
 
