@@ -118,13 +118,13 @@ fn a_last_holder_that_is_killed_in_its_restart_still_imports() {
         site.expect("ok", "", json!({ "state": "running" }));
         site.deploy(1, flags);
         site.expect("warning", "its command adds", json!({ "standby": ["1"] }));
-        assert!(!site.status().contains("waits a minute"), "{}", site.status());
+        assert!(!site.status().contains("up to a minute"), "{}", site.status());
         site.test.kill(holder);
         site.end(holder, Signal::SIGKILL);
         // The claim must expire, and the standby must have time to request it.
         std::thread::sleep(2 * EXPIRY);
         site.expect("degraded", "", json!({ "state": "down" }));
-        assert!(site.status().contains("waits a minute"), "{}", site.status());
+        assert!(site.status().contains("up to a minute"), "{}", site.status());
         site.test.start_node(holder);
         // A command that finds no node would start its own.
         site.test.leader();

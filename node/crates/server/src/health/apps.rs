@@ -57,8 +57,8 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
             findings.push(fault(AppDown, "is down").advise(&restart));
         }
         AppState::Down if app.ready.is_empty() && app.faults.iter().any(|it| adds_path(&it.item)) => {
-            let wait = "A standby with an added path waits a minute for the machine that ran the app last, and then \
-                        imports its own content";
+            let wait = "Standbys with an added path wait up to a minute for the machine that ran the app last. Then one \
+                        of them imports its own content";
             findings.push(fault(AppDown, "is down").advise(&format!("{wait}. {see_output}")));
         }
         AppState::Down => findings.push(fault(AppDown, "is down").advise(&see_output)),
