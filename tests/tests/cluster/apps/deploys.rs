@@ -40,15 +40,20 @@ fn a_release_with_errors_gets_no_request_while_there_is_no_leader() {
     under_load(&mut Site::with_web(), |site| {
         let signal_others = |signal| [1, 3].map(|node| site.test.node(node).signal(signal).unwrap());
         fs::write(site.file(2, "sick"), "").unwrap();
-        std::thread::scope(|scope| {
+        let moved = std::thread::scope(|scope| {
             // With a timeout, errors don't end a move.
-            scope.spawn(|| quire(&site.app_command(&["move", "web", "--to", "2", "--timeout", "200"])));
+            let moving =
+                scope.spawn(|| quire(&site.app_command(&["move", "web", "--to", "2", "--timeout", "200"])));
             site.expect("degraded", "status 500", json!({ "node": "2", "moving_to": "2" }));
             signal_others(Signal::SIGSTOP);
             site.wait("the claim's loss", || site.commands[&2].stderr_text().contains("lost its claim"));
             fs::remove_file(site.file(2, "sick")).unwrap();
             signal_others(Signal::SIGCONT);
+            moving.join().unwrap()
         });
+        // The move may end with its leader. The app must serve either way.
+        let responder = site.responder();
+        assert!(responder.starts_with("2 ") || !moved.status.success(), "{responder}");
     });
 }
 
