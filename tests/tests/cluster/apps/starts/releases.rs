@@ -287,14 +287,18 @@ fn a_failover_prefers_the_release_and_the_variables_that_ran_last() {
     site.expect_hint("on node 1: its variables differ", true);
     site.expect_hint("on node 2: it has release", false);
     site.expect_hint("on node 2: its variables differ", false);
-    // The leader learns of that only from the standby's next request for the claim. A new command prints the response to its first.
-    let responses = |site: &Site| site.commands[&2].stderr_text().matches("on node 3; standing by").count();
-    site.wait("the old command to stand by", || responses(&site) == 1);
-    site.end(2, Signal::SIGTERM);
-    site.start_release(2);
-    site.wait("the new command to stand by", || responses(&site) == 2);
-    site.end(3, Signal::SIGTERM);
-    assert!(site.responder().starts_with("2 "));
+
+    // The leader learns of that only from the standby's next request for the claim. After a move, the standby prints the
+    // response to one.
+    let responses = |site: &Site| site.commands[&2].stderr_text().matches("on node 1; standing by").count();
+    let before = responses(&site);
+    fs::write(site.file(1, "env"), "COLOR=blue").unwrap();
+    fs::write(site.file(3, "env"), "COLOR=red").unwrap();
+    quire_json(&site.app_command(&["move", "web", "--to", "1"]));
+    site.wait("the standby's next request", || responses(&site) > before);
+    site.expect_hint("on node 3: its variables differ", true);
+    site.end(1, Signal::SIGTERM);
+    assert!(get(&site.listen(3), "/").body.starts_with("2 "));
 }
 
 #[test]
