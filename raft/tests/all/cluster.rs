@@ -139,7 +139,7 @@ async fn grow_transfer_shrink() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn purge_survives_restart() {
     let tmp = tempfile::tempdir().unwrap();
-    let mut nodes = cluster(tmp.path()).await;
+    let mut nodes = steady_cluster(tmp.path()).await;
     let mut last = 0;
     for i in 0..60u8 {
         last = propose(&rafts(&nodes), vec![i; 100_000].into()).await.index;
@@ -237,7 +237,7 @@ async fn jumbo_commands() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_that_need_purged_entries_get_a_snapshot() {
     let tmp = tempfile::tempdir().unwrap();
-    let mut nodes = cluster(tmp.path()).await;
+    let mut nodes = steady_cluster(tmp.path()).await;
     let l = leader(&nodes).await;
     let lagging = nodes.remove((l + 1) % 3);
     lagging.raft.shutdown().await;

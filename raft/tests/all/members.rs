@@ -23,7 +23,7 @@ async fn move_away(node: &Node) -> Node {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_that_moved_is_followed() {
     let tmp = tempfile::tempdir().unwrap();
-    let mut nodes = cluster(tmp.path()).await;
+    let mut nodes = steady_cluster(tmp.path()).await;
     propose(&rafts(&nodes), Bytes::from_static(b"before")).await;
     let l = leader(&nodes).await;
     let f = (l + 1) % 3;
@@ -106,7 +106,7 @@ fn refused(result: Result<Recovery, RecoverError>) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_is_recovered_from_one_survivor() {
     let tmp = tempfile::tempdir().unwrap();
-    let mut nodes = cluster(tmp.path()).await;
+    let mut nodes = steady_cluster(tmp.path()).await;
     let mut last = 0;
     for i in 0..20u8 {
         last = propose(&rafts(&nodes), vec![i; 1000].into()).await.index;
