@@ -17,6 +17,7 @@
 //! | node | transferring a snapshot | `transfer.sent`, `transfer.staged` |
 //! | node | installing a snapshot | `install.prepared`, `install.published`, `install.stored` |
 //! | node | joining a cluster | `admission.stored` |
+//! | node | acquiring an app's claim | `claim.granted` |
 //! | node | a takeover through the witness | `witness.won`, `witness.fenced`, `witness.appended` |
 //! | node | committing an offline change | `takeover.published` |
 //! | node | rebuilding deleted or replaced files | `rebuild.written`, `rebuild.begun` |

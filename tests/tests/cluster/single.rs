@@ -10,7 +10,7 @@ use quire_tests::crash::{Fixture, have_app};
 use quire_tests::hosts::stock;
 use quire_tests::standby::Standby;
 use quire_tests::toolchains::ProgramGroup;
-use quire_tests::{programs, retry};
+use quire_tests::{breakpoint, programs, retry};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -136,6 +136,34 @@ fn a_standby_survives_a_restart_of_its_node() {
     assert!(all[1].child.try_wait().unwrap().is_none(), "{}", all[1].stderr_text());
     fixture.test.kill(1);
     active(&fixture, &all, Some(1));
+}
+
+/// Regression: the claim expired before the command had learned of it, and the command took that loss for a refusal.
+#[test]
+fn a_standby_survives_a_stall_of_its_node_during_a_takeover() {
+    if !have_app() {
+        return;
+    }
+    let app = ProgramGroup("apps").source("python/counter.py");
+    let app = ["/usr/bin/python3", app.to_str().unwrap()];
+    let start = |fixture: &Fixture, node| Standby::start(fixture.test.node(node), &["--restart"], &app);
+    let mut fixture = Fixture::start(&[QUICK_ELECTIONS]);
+    fixture.test.stop(2);
+    fixture.test.node_mut(2).env = breakpoint::environment("claim.granted").unwrap();
+    fixture.restart(2);
+    let mut all = vec![start(&fixture, 1)];
+    active(&fixture, &all, None);
+    all.push(start(&fixture, 2));
+    fixture.test.wait("a standby", || all[1].stderr_text().contains("standing by"));
+
+    kill(all[0].pid(), Signal::SIGTERM).unwrap();
+    let stalled = fixture.test.node(2).pid().unwrap();
+    fixture.test.wait("the node to stall", || breakpoint::is_stopped(stalled));
+    all.push(start(&fixture, 3));
+    assert_eq!(active(&fixture, &all, Some(1)), 2);
+    kill(stalled, Signal::SIGCONT).unwrap();
+    kill(all[2].pid(), Signal::SIGTERM).unwrap();
+    assert_eq!(active(&fixture, &all[..2], Some(1)), 1);
 }
 
 /// Regression: an app that was killed inside COMMIT was restarted under the same claim. It read the database before

@@ -6,7 +6,7 @@ use super::historical::ViewSource;
 use super::parts::Unfinished;
 use super::pipeline::Pipelined;
 use super::reads;
-use crate::cluster::apps::claims::Claim;
+use crate::cluster::apps::claims::{Claim, ClaimEnd};
 use crate::cluster::catalog::{self, OpenError};
 use crate::db::database::Database;
 use crate::db::storage::growth;
@@ -18,7 +18,7 @@ use quire_node_util::process;
 use quire_node_writers::AppProcess;
 use quire_vfs::format::FormatError;
 use quire_vfs::gate::proto::{
-    self, Hello, MAX_SMALL, Pipelining, Refusal, RefusalCode, Request, Response, Welcome,
+    self, ClaimState, Hello, MAX_SMALL, Pipelining, Refusal, RefusalCode, Request, Response, Welcome,
 };
 use std::io;
 use std::sync::Arc;
@@ -331,15 +331,18 @@ impl Session {
         let mut claim = Claim::new(self.node.clone(), self.id, app, address);
         let mut state = claim.state();
         let mut renewing = Box::pin(claim.acquire_and_renew());
-        let mut is_over = false;
         loop {
             let now = state.borrow_and_update().clone();
+            let is_held = matches!(now, ClaimState::Holds(_));
             self.send(&Response::Claim(now)).await?;
-            if is_over {
-                return Ok(());
-            }
             tokio::select! {
-                () = &mut renewing => is_over = true,
+                end = &mut renewing => return match end {
+                    // A runner that hasn't learned of its claim would take the loss for a refusal. It reconnects instead.
+                    ClaimEnd::Lost(_) if !is_held => Ok(()),
+                    ClaimEnd::Lost(why) | ClaimEnd::Refused(why) => {
+                        self.send(&Response::Claim(ClaimState::Lost(why))).await
+                    }
+                },
                 _ = state.changed() => {}
                 message = self.inbox.next() => return match message? {
                     None => Ok(()),

@@ -14,6 +14,7 @@ use quire_node_core::command::Command;
 use quire_node_core::lease::{SessionId, Who};
 use quire_raft::quorum::majority_of;
 use quire_raft::{NodeId, ServerState};
+use quire_vfs::fault;
 use quire_vfs::gate::proto::ClaimState;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -215,6 +216,15 @@ fn advertised_address(address: String, node: &str) -> String {
     }
 }
 
+/// Why a request for a claim has ended.
+#[derive(Debug)]
+pub(crate) enum ClaimEnd {
+    /// Another request may succeed.
+    Lost(String),
+    /// The leader has refused it permanently.
+    Refused(String),
+}
+
 /// A node's request to run an app, withdrawn when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Claim {
@@ -251,8 +261,8 @@ impl Claim {
         });
     }
 
-    /// Requests the claim until the node has it, then renews it, and returns when it is lost.
-    pub(crate) async fn acquire_and_renew(&mut self) {
+    /// Requests the claim until the node has it, then renews it, and returns when it is lost or refused.
+    pub(crate) async fn acquire_and_renew(&mut self) -> ClaimEnd {
         let _ = timeout(REPORT_TIMEOUT, self.wait_for_report()).await;
         let mut status = self.node.raft().watch();
         let mut renewed_at = Instant::now();
@@ -324,6 +334,7 @@ impl Claim {
                         if timeout(RENEW_INTERVAL, &mut applied).await.is_err() {
                             continue;
                         }
+                        fault::point("claim.granted");
                         self.set(ClaimState::Holds(number));
                         let since = Some(crate::runtime::clock::unix_millis());
                         self.node.apps.update_claim(self.session, |report| report.since = since);
@@ -341,7 +352,10 @@ impl Claim {
                         || self.node.app_record(&self.app).is_some_and(|record| record.target().is_some());
                     if is_due { HANDOVER_POLL_INTERVAL } else { STANDBY_POLL_INTERVAL }
                 }
-                PeerResponse::Refused(why) => return self.refuse(&why),
+                PeerResponse::Refused(why) => {
+                    self.give_up();
+                    return ClaimEnd::Refused(why);
+                }
                 other => {
                     debug!(app = self.app, "the claim request failed, retrying: {other:?}");
                     RETRY_DELAY
@@ -401,22 +415,17 @@ impl Claim {
         })
     }
 
-    /// Records that the claim is lost. If `quire run` is still on standby, it never learned that it held the claim, so
-    /// it stays on standby and the claim is requested again.
-    fn lose(&mut self, why: &str) {
+    fn lose(&mut self, why: &str) -> ClaimEnd {
+        self.give_up();
+        ClaimEnd::Lost(why.to_owned())
+    }
+
+    /// Allows no more writes under the claim, if this node holds it.
+    fn give_up(&mut self) {
         if let Some(number) = self.number.take() {
             self.lost = Some(number);
             self.node.claims.lose(number);
         }
-        if !matches!(*self.state.borrow(), ClaimState::StandsBy { .. }) {
-            self.set(ClaimState::Lost(why.to_owned()));
-        }
-    }
-
-    /// Records that the leader has refused the claim permanently.
-    fn refuse(&mut self, why: &str) {
-        self.lose(why);
-        self.set(ClaimState::Lost(why.to_owned()));
     }
 }
 
