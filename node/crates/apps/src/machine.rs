@@ -59,10 +59,12 @@ use crate::{AppPhase, CRASH_LOOP_FAILURES, Ending, Whereabouts};
 use std::time::Duration;
 
 /// Outside a move, a start of an app that has served is an outage after this long.
-pub const OVERDUE_AFTER: Duration = Duration::from_secs(15);
+const OVERDUE_AFTER: Duration = Duration::from_secs(15);
 /// Outside a move, an app gets requests after this long even if it isn't healthy, as some of its pages may work.
 /// That leaves a slow app the time for three errors, and is less than the proxy holds a request.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(20);
+/// A move's start is an outage after this long. With the default flags, the proxy then refuses the requests that it has held.
+const MOVE_OVERDUE_AFTER: Duration = Duration::from_secs(30);
 
 /// The flags on which the decisions depend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -114,6 +116,8 @@ enum StartAge {
     Overdue,
     /// [`HOLD_TIMEOUT`].
     HoldOver,
+    /// [`MOVE_OVERDUE_AFTER`].
+    MoveOverdue,
 }
 
 /// The process of the app or of its release command, from its spawn to its exit.
@@ -204,7 +208,7 @@ impl AppMachine {
             return false;
         }
         // A failed start that keeps running has no standby to go to.
-        process.verdict == Some(ProbeVerdict::Broken) || self.age == StartAge::HoldOver
+        process.verdict == Some(ProbeVerdict::Broken) || self.age >= StartAge::HoldOver
     }
 
     /// A probe of the app's port must not pass for a release that is untried, even if another machine serves the app.
@@ -238,18 +242,22 @@ impl AppMachine {
             _ if self.process.is_none() || !self.phase.is_starting() => None,
             StartAge::Young => Some(OVERDUE_AFTER),
             StartAge::Overdue => Some(HOLD_TIMEOUT),
-            StartAge::HoldOver => None,
+            StartAge::HoldOver => Some(MOVE_OVERDUE_AFTER),
+            StartAge::MoveOverdue => None,
         }
     }
 
-    /// Whether the start takes so long that it is an outage. Only a first installation and a move are excused.
-    pub fn is_overdue(&self) -> bool {
-        let Some(process) = self.process else { return false };
-        if !self.phase.is_starting() || self.age < StartAge::Overdue {
-            return false;
-        }
+    /// The limit that the start has exceeded, if it takes so long that it is an outage. Only a first installation has none.
+    pub fn exceeded_limit(&self) -> Option<Duration> {
+        let process = self.process?;
         // A failed start is reported as such.
-        process.has_served && !self.is_target && process.verdict != Some(ProbeVerdict::Broken)
+        if !self.phase.is_starting() || !process.has_served || process.verdict == Some(ProbeVerdict::Broken) {
+            return None;
+        }
+        if self.is_target {
+            return (self.age >= StartAge::MoveOverdue).then_some(MOVE_OVERDUE_AFTER);
+        }
+        (self.age >= StartAge::Overdue).then_some(OVERDUE_AFTER)
     }
 
     /// Whether the last failure of a hook still matters.
@@ -309,7 +317,11 @@ impl AppMachine {
                 self.give_up()
             }
             (AppEvent::DeadlinePassed, Releasing | Starting) => {
-                self.age = if self.age == StartAge::Young { StartAge::Overdue } else { StartAge::HoldOver };
+                self.age = match self.age {
+                    StartAge::Young => StartAge::Overdue,
+                    StartAge::Overdue => StartAge::HoldOver,
+                    StartAge::HoldOver | StartAge::MoveOverdue => StartAge::MoveOverdue,
+                };
                 Vec::new()
             }
             (AppEvent::ReleaseCommandPassed, Releasing) => {

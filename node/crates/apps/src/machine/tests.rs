@@ -102,10 +102,33 @@ fn a_slow_release_command_counts_towards_the_apps_deadlines() {
     for event in [AppEvent::Granted, AppEvent::Finished { is_ok: true }, prepared, spawned] {
         machine.step(event);
     }
-    assert!(!machine.admits_requests() && !machine.is_overdue());
+    assert!(!machine.admits_requests() && machine.exceeded_limit().is_none());
     machine.step(AppEvent::DeadlinePassed);
-    assert!(machine.is_overdue());
+    assert_eq!(machine.exceeded_limit(), Some(OVERDUE_AFTER));
     assert_eq!(machine.step(AppEvent::ReleaseCommandPassed), [AppEffect::Spawn]);
     machine.step(spawned);
-    assert!(machine.is_overdue());
+    assert_eq!(machine.exceeded_limit(), Some(OVERDUE_AFTER));
+}
+
+/// Regression: the status exited 0 for 5 minutes, while every request failed.
+#[test]
+fn a_moves_start_is_an_outage_once_requests_are_refused() {
+    let policy = RunPolicy { single: true, has_health: true, ..RunPolicy::default() };
+    let mut machine = AppMachine::start(policy, false).0;
+    let events = [
+        AppEvent::Observed(AppObservation { destination: AppDestination::Here, ..AppObservation::default() }),
+        AppEvent::Granted,
+        AppEvent::Finished { is_ok: true },
+        AppEvent::Prepared { needs_command: false },
+        AppEvent::Spawned(SpawnedApp { has_served: true, ..SpawnedApp::default() }),
+    ];
+    for event in events {
+        machine.step(event);
+    }
+    while machine.next_deadline().is_some() {
+        assert_eq!(machine.exceeded_limit(), None);
+        machine.step(AppEvent::DeadlinePassed);
+    }
+    assert_eq!(machine.exceeded_limit(), Some(MOVE_OVERDUE_AFTER));
+    assert!(!machine.admits_requests());
 }
