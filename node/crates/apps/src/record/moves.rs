@@ -12,6 +12,9 @@ use std::time::Duration;
 
 /// The least time that an app gets to return after a failed move.
 const MIN_RETURN_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the app has to pass in a [trial](MoveKind::Trial), after its release command. Nobody can give that move a
+/// timeout, and the app serves nowhere meanwhile.
+const TRIAL_START_TIMEOUT: Duration = Duration::from_secs(60);
 /// A worker has no health check, so it counts as started after this long. A large framework takes seconds to load.
 pub const WORKER_UPTIME: Duration = Duration::from_secs(10);
 /// How much longer than the app the workers may take. One may still be in its restart backoff.
@@ -31,6 +34,9 @@ pub struct AppMove {
     /// Whether it also goes back if the app responds with errors. A leader of 0.4.0 ignores this key.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fails_fast: bool,
+    /// Whether it is a [`MoveKind::Trial`]. A leader up to 0.6.0 drops this key.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_trial: bool,
     /// `None` if the move doesn't wait for workers. A leader up to 0.6.0 drops this key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workers: Option<FormerWorkers>,
@@ -101,6 +107,8 @@ impl MoveKind {
 pub struct MoveTimes {
     /// Since it began.
     pub elapsed: Duration,
+    /// For how long the target has been in [`AppPhase::Starting`].
+    pub starting: Duration,
     /// Since [`AppMove::is_running`] was last false.
     pub uptime: Duration,
 }
@@ -158,8 +166,18 @@ impl AppRunners {
 impl AppMove {
     /// A move in its first stage, with the default timeout's rules and without workers.
     pub fn new(id: u64, from: MoveEnd, to: MoveEnd, timeout_ms: u64) -> AppMove {
-        let (workers, stage) = (None, MoveStage::Out);
-        AppMove { id, from, to, timeout_ms, fails_fast: true, workers, stage, error: None, returned: None }
+        AppMove {
+            id,
+            from,
+            to,
+            timeout_ms,
+            fails_fast: true,
+            is_trial: false,
+            workers: None,
+            stage: MoveStage::Out,
+            error: None,
+            returned: None,
+        }
     }
 
     /// Where the app goes in the current stage.
@@ -221,6 +239,9 @@ impl AppMove {
         }
         if let Some(why) = run.start_error.as_ref().filter(|_| self.fails_fast) {
             return Some(Err(format!("it fails its health check: {why}")));
+        }
+        if self.is_trial && self.stage == MoveStage::Out && times.starting >= TRIAL_START_TIMEOUT {
+            return Some(Err(format!("it wasn't healthy within {TRIAL_START_TIMEOUT:?} of its start")));
         }
         if times.elapsed < timeout {
             return None;
@@ -309,7 +330,8 @@ mod tests {
         let current = AppMove { workers: Some(former), ..AppMove::new(1, from, to, 5000) };
         let after = |worker, elapsed, uptime| {
             let [elapsed, uptime] = [elapsed, uptime].map(Duration::from_secs);
-            let next = current.advance(Some(&runners(vec![worker])), MoveTimes { elapsed, uptime })?;
+            let times = MoveTimes { elapsed, uptime, ..MoveTimes::default() };
+            let next = current.advance(Some(&runners(vec![worker])), times)?;
             Some(next.error.unwrap_or_else(|| "done".into()))
         };
         assert_eq!(after(worker("mail", Some(60_000), None), 13, 9), None);
@@ -319,5 +341,24 @@ mod tests {
         assert_eq!(failed.unwrap(), "its worker mail has failed (exit status: 1)");
         assert_eq!(after(worker("mail", None, None), 34, 0), None);
         assert_eq!(after(worker("mail", None, None), 35, 0).unwrap(), "its worker mail hasn't started");
+    }
+
+    #[test]
+    fn only_a_trial_limits_the_apps_start_and_not_its_migration_or_its_return() {
+        let [from, to] = [1, 2].map(|node| MoveEnd { node, failures: 0 });
+        let manual = AppMove::new(1, from, to, 300_000);
+        let trial = AppMove { is_trial: true, ..manual.clone() };
+        let back = AppMove { stage: MoveStage::Back, ..trial.clone() };
+        let mut target = runners(Vec::new());
+        target.primary.phase = Some(AppPhase::Starting);
+        let stage_after = |current: &AppMove, starting| {
+            let [elapsed, starting] = [200, starting].map(Duration::from_secs);
+            let times = MoveTimes { elapsed, starting, ..MoveTimes::default() };
+            current.advance(Some(&target), times).map(|next| next.stage)
+        };
+        assert_eq!(stage_after(&trial, 59), None);
+        assert_eq!(stage_after(&trial, 60), Some(MoveStage::Back));
+        assert_eq!(stage_after(&manual, 200), None);
+        assert_eq!(stage_after(&back, 200), None);
     }
 }

@@ -358,6 +358,27 @@ fn a_broken_release_passes_no_probe_and_is_tried_once() {
     assert!(get(&site.listen(3), "/").body.starts_with("2 "));
 }
 
+/// Regression: the app was down for 5 minutes, and the status exited 0.
+#[test]
+fn a_release_that_never_responds_fails_the_status_and_its_trial() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::new(3).with_images();
+    site.end(2, Signal::SIGTERM);
+    fs::write(site.file(2, "slow"), "").unwrap();
+    site.replace(2, "v2");
+    site.wait("the start", || site.starts_on(2) == 1);
+    site.expect("degraded", "is starting on node 2: it isn't ready after 30s", json!({ "moving_to": "2" }));
+    let returned = json!({ "state": "running", "node": "1", "moving_to": null, "failed_starts": ["2"] });
+    site.expect("warning", "has failed to start on node 2", returned);
+    assert_eq!(site.probes(2), [false; 2]);
+
+    fs::remove_file(site.file(2, "slow")).unwrap();
+    quire_json(&site.app_command(&["move", "web", "--to", "2"]));
+    site.wait_probes(2);
+}
+
 for_each_release!(from_6f477f4 = "6f477f4": an_update_finishes_under_a_leader_that_records_no_releases);
 
 fn an_update_finishes_under_a_leader_that_records_no_releases(released: &Programs) {

@@ -129,7 +129,9 @@ pub(super) async fn begin(
             return Err("another start is trying a release".into());
         }
         info!(app, from = from.node, to = to.node, ?kind, "moving the app");
-        record.last_move = Some(AppMove { fails_fast, workers, ..AppMove::new(id, from, to, timeout_ms) });
+        let is_trial = kind == MoveKind::Trial;
+        record.last_move =
+            Some(AppMove { fails_fast, is_trial, workers, ..AppMove::new(id, from, to, timeout_ms) });
         Ok(())
     })
     .await
@@ -160,6 +162,8 @@ struct Watched {
     began: Instant,
     /// When the target's runner last reported.
     seen: Instant,
+    /// Since when the target has been in [`AppPhase::Starting`].
+    starting_since: Option<Instant>,
     /// Since when [`AppMove::is_running`] has held.
     running_since: Option<Instant>,
 }
@@ -178,7 +182,13 @@ pub async fn run(node: Arc<Node>) {
         }
         for (app, current) in moves.into_iter().filter(|_| leads) {
             let now = Instant::now();
-            watched.entry(app).or_insert(Watched { current, began: now, seen: now, running_since: None });
+            watched.entry(app).or_insert(Watched {
+                current,
+                began: now,
+                seen: now,
+                starting_since: None,
+                running_since: None,
+            });
         }
         join_all(watched.iter_mut().map(|(app, watched)| advance(&node, app, watched))).await;
         sleep(POLL_INTERVAL).await;
@@ -186,18 +196,21 @@ pub async fn run(node: Arc<Node>) {
 }
 
 async fn advance(node: &Arc<Node>, app: &str, watched: &mut Watched) -> Option<()> {
-    let Watched { current, began, seen, running_since } = watched;
+    let Watched { current, began, seen, starting_since, running_since } = watched;
     let target = runners_on(node, current.target()?.node, app).await;
     match &target {
         Some(target) => {
             *seen = Instant::now();
+            let is_starting = target.primary.phase == Some(AppPhase::Starting);
+            *starting_since = is_starting.then(|| starting_since.unwrap_or(*seen));
             *running_since = current.is_running(target).then(|| running_since.unwrap_or(*seen));
         }
         None if seen.elapsed() < GONE_TIMEOUT => return None,
         None => {}
     }
+    let starting = starting_since.map_or(Duration::ZERO, |since| since.elapsed());
     let uptime = running_since.map_or(Duration::ZERO, |since| since.elapsed());
-    let next = current.advance(target.as_ref(), MoveTimes { elapsed: began.elapsed(), uptime })?;
+    let next = current.advance(target.as_ref(), MoveTimes { elapsed: began.elapsed(), starting, uptime })?;
     info!(app, stage = ?next.stage, error = next.error, "the app's move has advanced");
     let updated = update(node, app, |record| {
         if record.last_move.as_ref() == Some(current) {
