@@ -34,7 +34,8 @@ pub(super) fn single_status(
         if let Some(problem) = mismatch(runner, active, &connected) {
             status.faults.push(runner.on_node(AppFault::of_runner(FaultCause::CommandMismatch, &problem)));
         }
-        if let Some(active) = active {
+        // What runs during a move may yet fail, so no standby should follow it.
+        if let Some(active) = active.filter(|_| target.is_none()) {
             let hints = differences::between(active, runner.report);
             status.faults.extend(hints.into_iter().map(|hint| runner.on_node(hint)));
         }

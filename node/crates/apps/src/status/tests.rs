@@ -1,5 +1,5 @@
 use super::*;
-use crate::record::{AppDeclaration, AppRecord, AppRecords};
+use crate::record::{AppDeclaration, AppMove, AppRecord, AppRecords, MoveEnd, MoveStage};
 use crate::{AppPhase, ClaimReport, Ending, ExitCause, NodeApps, RunReport};
 use std::collections::BTreeSet;
 
@@ -155,6 +155,27 @@ fn a_standby_must_be_the_same_app() {
     assert!(recorded([active(), standby("", "data.dir")]).faults[0].item.problem.contains("has --dir"));
     let runs = [active().runs, standby("worker", "orders").runs].concat();
     assert!(recorded([NodeApps { runs, ..active() }]).faults[0].item.problem.contains("only one runs"));
+}
+
+/// Regression: the status advised to finish the deploy of a release that was about to fail.
+#[test]
+fn standbys_are_not_compared_with_a_release_that_is_being_tried() {
+    let active = service(true, |run| run.release = Some("v2".into()));
+    let standby = service(true, |run| {
+        (run.since, run.phase, run.release) = (None, Some(AppPhase::Standby), Some("v1".into()));
+    });
+    let nodes = [(1, active), (2, standby)].into();
+    let causes = |stage| {
+        let [from, to] = [2, 1].map(|node| MoveEnd { node, failures: 0 });
+        let last_move = Some(AppMove { stage, ..AppMove::new(1, from, to, 1000) });
+        let declared = AppDeclaration { single: true, ..AppDeclaration::default() };
+        let record = AppRecord { nodes: [(1, declared)].into(), last_move, ..AppRecord::default() };
+        let [app] = statuses(&nodes, &[("shop".into(), record)].into()).try_into().unwrap();
+        Vec::from_iter(app.faults.iter().map(|fault| fault.item.cause))
+    };
+    assert_eq!(causes(MoveStage::Out), []);
+    assert_eq!(causes(MoveStage::Back), []);
+    assert_eq!(causes(MoveStage::Done), [FaultCause::ReleaseDiffers]);
 }
 
 #[test]
