@@ -42,7 +42,7 @@ use quire_node_local::faults::{self, STALL_TIME};
 use quire_node_local::note;
 use quire_node_util::lock::lock;
 use relay::ProxyRelay;
-use socket::{CONNECT_TIMEOUT, dial, keep_alive, peek, wait_failed};
+use socket::{CONNECT_TIMEOUT, check_free, dial, keep_alive, peek, wait_failed};
 use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
@@ -193,9 +193,16 @@ impl Forwarder {
         let (mut listeners, mut ports, mut seen_as) = (Vec::new(), Vec::new(), "this machine");
         for (listen, app, forward) in first.into_iter().chain(forwards) {
             let flag = if app.is_some() && forward.is_none() { "--listen" } else { "--forward" };
-            let listener = bind(listen).await.with_context(|| format!("{flag} {listen}"))?;
-            let port = Port { bound: listener.local_addr()?, app, forward, is_slow: Notify::new() };
-            listeners.push(port.is_open(*config.access.borrow()).then_some(listener));
+            let context = || format!("{flag} {listen}");
+            let mut port = Port { bound: listen, app, forward, is_slow: Notify::new() };
+            if port.is_open(*config.access.borrow()) {
+                let listener = bind(listen).await.with_context(context)?;
+                port.bound = listener.local_addr()?;
+                listeners.push(Some(listener));
+            } else {
+                port.bound = check_free(listen).with_context(context)?;
+                listeners.push(None);
+            }
             ports.push(Arc::new(port));
         }
         for port in &ports {

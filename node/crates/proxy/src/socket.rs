@@ -4,13 +4,14 @@ use socket2::{SockRef, TcpKeepalive};
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead as _, Interest, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::net::tcp::ReadHalf;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
 /// Timeout for connecting to the app or another node.
@@ -65,4 +66,13 @@ pub(super) async fn wait_failed(stream: &TcpStream) -> io::Error {
 
 pub(super) fn reset(stream: TcpStream) -> io::Result<()> {
     SockRef::from(&stream).set_linger(Some(Duration::ZERO))
+}
+
+/// Fails as a listener at this address would, or returns the address that it would get. This doesn't listen, as a client that
+/// connected meanwhile would be reset.
+pub(super) fn check_free(address: SocketAddr) -> io::Result<SocketAddr> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.local_addr()
 }

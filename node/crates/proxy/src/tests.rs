@@ -99,6 +99,35 @@ async fn after_a_failed_trial_waiting_clients_reach_the_old_release_but_probes_d
     }
 }
 
+/// Regression: it listened for a moment at its start, and reset those clients. A load balancer can only retry a refusal.
+#[tokio::test]
+async fn a_closed_port_never_accepts_a_connection() {
+    // Keeps the port from other tests.
+    let reserved = TcpSocket::new_v4().unwrap();
+    reserved.set_reuseaddr(true).unwrap();
+    reserved.bind("127.0.0.2:0".parse().unwrap()).unwrap();
+    let listen = reserved.local_addr().unwrap();
+    let bind_closed = async || {
+        let listen = Some(ProxyRoute { listen, app: "127.0.0.1:1".into() });
+        let access = watch::channel(ProxyAccess::Closed).1;
+        let config = ProxyConfig { listen, access, ..config(String::new(), ClientAddress::None) };
+        Forwarder::bind(config, watch::channel(AppLocation::Nowhere).1, watch::channel(None).1, None).await
+    };
+    let client = std::thread::spawn(move || {
+        for _ in 0..20_000 {
+            let error = std::net::TcpStream::connect(listen).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
+        }
+    });
+    while !client.is_finished() {
+        bind_closed().await.unwrap();
+    }
+    client.join().unwrap();
+
+    let _rival = reserved.listen(1).unwrap();
+    assert!(bind_closed().await.is_err(), "a taken port must still be refused at the start");
+}
+
 struct TestProxy {
     address: String,
     location: watch::Sender<AppLocation>,
