@@ -17,9 +17,9 @@ GUIDE = (HERE / "../../docs/guides/containers.md").read_text()
 HEALTH_INTERVAL = 5
 
 
-def blocks(heading: str) -> list[str]:
-    """The code blocks below a heading of the guide."""
-    section = re.split(r"^##+ ", GUIDE.split(f"# {heading}\n")[1], flags=re.MULTILINE)[0]
+def blocks(heading: str, page: str = GUIDE) -> list[str]:
+    """The code blocks below a heading of a page."""
+    section = re.split(r"^##+ ", page.split(f"# {heading}\n")[1], flags=re.MULTILINE)[0]
     return re.findall(r"^```\w+\n(.*?)^```", section, flags=re.MULTILINE | re.DOTALL)
 
 

@@ -614,6 +614,17 @@ fn follow_the_recovery_guide(configure: fn(&[Machine])) {
     assert_eq!(add_product(&added[0], "rice"), "v1 tea milk rice");
     verify_archive(&survivor);
 
+    for (heading, blocks) in [
+        ("1. Copy the data, and compare it with the archive", 1),
+        ("2. Start the node without the app", 2),
+        ("3. Load the newer databases", 1),
+        ("4. Start the app, and add hosts", 3),
+    ] {
+        for _ in 0..blocks {
+            guides.take(heading);
+        }
+        assert!(read("packaging/container/recovery.py").contains(heading));
+    }
     guides.take("Lose all machines");
     assert!(read("packaging/deb/production").contains("blocks sh \"Lose all machines\""));
     guides.follow("Get the data without a cluster", [&added[1]]);
