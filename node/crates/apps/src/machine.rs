@@ -63,7 +63,7 @@ const OVERDUE_AFTER: Duration = Duration::from_secs(15);
 /// Outside a move, an app gets requests after this long even if it isn't healthy, as some of its pages may work.
 /// That leaves a slow app the time for three errors, and is less than the proxy holds a request.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(20);
-/// A move's start is an outage after this long. With the default flags, the proxy then refuses the requests that it has held.
+/// A move's start is an outage after this long. The proxy still holds its requests, but clients begin to give up.
 const MOVE_OVERDUE_AFTER: Duration = Duration::from_secs(30);
 
 /// The flags on which the decisions depend.

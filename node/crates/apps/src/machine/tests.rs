@@ -110,9 +110,9 @@ fn a_slow_release_command_counts_towards_the_apps_deadlines() {
     assert_eq!(machine.exceeded_limit(), Some(OVERDUE_AFTER));
 }
 
-/// Regression: the status exited 0 for 5 minutes, while every request failed.
+/// Regression: the status exited 0 for 5 minutes, while no request was served.
 #[test]
-fn a_moves_start_is_an_outage_once_requests_are_refused() {
+fn a_long_start_of_a_move_is_an_outage() {
     let policy = RunPolicy { single: true, has_health: true, ..RunPolicy::default() };
     let mut machine = AppMachine::start(policy, false).0;
     let events = [
