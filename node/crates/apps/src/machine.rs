@@ -248,10 +248,12 @@ impl AppMachine {
     }
 
     /// The limit that the start has exceeded, if it takes so long that it is an outage. Only a first installation has none.
+    /// The outage lasts while that start is being stopped.
     pub fn exceeded_limit(&self) -> Option<Duration> {
         let process = self.process?;
         // A failed start is reported as such.
-        if !self.phase.is_starting() || !process.has_served || process.verdict == Some(ProbeVerdict::Broken) {
+        let is_decided = matches!(process.verdict, Some(ProbeVerdict::Passed | ProbeVerdict::Broken));
+        if is_decided || !process.has_served {
             return None;
         }
         if self.is_target {

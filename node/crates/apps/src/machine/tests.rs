@@ -131,4 +131,18 @@ fn a_long_start_of_a_move_is_an_outage() {
     }
     assert_eq!(machine.exceeded_limit(), Some(MOVE_OVERDUE_AFTER));
     assert!(!machine.admits_requests());
+
+    // A hung app takes long to stop. One that passes late ends the outage.
+    let back =
+        AppEvent::Observed(AppObservation { destination: AppDestination::Back, ..AppObservation::default() });
+    let mut late = machine;
+    for event in [back, AppEvent::Finished { is_ok: true }] {
+        machine.step(event);
+        assert!(machine.exceeded_limit().is_some(), "{machine:?}");
+    }
+    assert_eq!(machine.phase(), AppPhase::Stopping);
+    for event in [probed(ProbeVerdict::Passed), back] {
+        late.step(event);
+        assert_eq!(late.exceeded_limit(), None);
+    }
 }

@@ -370,6 +370,15 @@ fn a_release_that_never_responds_fails_the_status_and_its_trial() {
     site.replace(2, "v2");
     site.wait("the start", || site.starts_on(2) == 1);
     site.expect("degraded", "is starting on node 2: it isn't ready after 30s", json!({ "moving_to": "2" }));
+    // Like many hung apps, it now ends only by SIGKILL.
+    let [app] = site.commands[&2].app().try_into().unwrap();
+    kill(app, Signal::SIGSTOP).unwrap();
+    site.wait("the app's end", || {
+        let status = quire(&["status", "--http-addr", &site.test.node(1).http]);
+        let has_ended = !site.commands[&2].app().contains(&app);
+        assert!(has_ended || !status.status.success(), "{status:?}");
+        has_ended
+    });
     let returned = json!({ "state": "running", "node": "1", "moving_to": null, "failed_starts": ["2"] });
     site.expect("warning", "has failed to start on node 2", returned);
     assert_eq!(site.probes(2), [false; 2]);
