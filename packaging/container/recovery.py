@@ -75,6 +75,7 @@ def recover(survivor: Host, lost: list[Host], customer: Customer, *, is_behind: 
     def has_result() -> bool:
         nonlocal status
         status = survivor.run(check).stdout
+        assert f": {CURRENT}" in status or "Start its `quire run`" not in status, status
         return AHEAD in status or f": {CURRENT}" in status
 
     wait("the check of the archive", has_result)

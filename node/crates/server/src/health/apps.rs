@@ -23,11 +23,7 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
             quoted(name)
         )
     });
-    let restart = match members.iter().any(|member| member.leader) {
-        true => format!("Start its `quire run`, or, if that is gone for good, run `quire app remove {name}`"),
-        // A runner can't report before its node has a leader.
-        false => "Its `quire run` may only be waiting for a leader".into(),
-    };
+    let restart = restart_advice(app, members);
     findings.extend(app.revert.map(|revert| {
         fault(AppReverting, "is stopped for a revert")
             .advise(&format!("If that was interrupted, {}", revert.remedy(name)))
@@ -126,6 +122,23 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
     app.files.iter().for_each(|files| check_files(app, files, members, findings));
 }
 
+/// What to do about a runner that is missing.
+fn restart_advice(app: &AppStatus, members: &[Member]) -> String {
+    let Some(leader) = members.iter().find(|member| member.leader) else {
+        // A runner can't report before its node has a leader.
+        return "Its `quire run` may only be waiting for a leader".into();
+    };
+    let archive = leader.details.as_ref().and_then(|report| report.archive.as_ref());
+    let may_be_ahead = archive.is_some_and(|archive| archive.foreign || archive.complete_until.is_none());
+    // Loading the archive's newer state would overwrite what the app has committed meanwhile.
+    if may_be_ahead && app.state == AppState::Down {
+        return "After `quire recover`, keep it stopped until the archive is up to date, as that may have newer data. \
+                Without a recovery, start its `quire run`"
+            .into();
+    }
+    format!("Start its `quire run`, or, if that is gone for good, run `quire app remove {}`", app.name)
+}
+
 fn check_files(
     app: &AppStatus,
     files: &OnNode<FilesReport>,
@@ -213,6 +226,8 @@ pub(super) fn failing_writes(app: &AppStatus) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quire_node_engine::cluster::report::MemberReport;
+    use quire_node_engine::node::archived::ArchiveStatus;
 
     #[test]
     fn removing_an_app_is_advised_only_under_a_leader() {
@@ -223,5 +238,29 @@ mod tests {
             check(&app, &[Member { leader, ..Member::default() }], &mut findings);
             assert_eq!(format!("{findings:?}").contains("quire app remove"), leader, "{findings:?}");
         }
+    }
+
+    /// Regression: the advice led to commits that the rest of a recovery overwrote.
+    #[test]
+    fn starting_an_app_is_not_advised_while_the_archive_may_be_ahead() {
+        let is_advised = |state, complete_until, foreign| {
+            let mut archive = ArchiveStatus::default();
+            (archive.complete_until, archive.foreign) = (complete_until, foreign);
+            let details = Some(MemberReport { archive: Some(archive), ..MemberReport::default() });
+            let app = AppStatus {
+                state,
+                single: true,
+                service: true,
+                stopped: vec!["1".into()],
+                ..AppStatus::default()
+            };
+            let mut findings = Vec::new();
+            check(&app, &[Member { leader: true, details, ..Member::default() }], &mut findings);
+            format!("{findings:?}").contains("Start its `quire run`")
+        };
+        assert!(is_advised(AppState::Down, Some(1), false));
+        assert!(!is_advised(AppState::Down, None, false));
+        assert!(!is_advised(AppState::Down, Some(1), true));
+        assert!(is_advised(AppState::Running, None, false));
     }
 }
