@@ -98,21 +98,32 @@ def join(host: Host, source: Host) -> None:
     host.must(blocks("5. Start the others")[0].replace("10.0.0.2", host.address))
 
 
-def set_up(hosts: list[Host], customer: Customer) -> None:
-    """Steps 3 to 6, for an app that has data already."""
-    print("the hosts start")
-    first = hosts[0]
-    compose, variables, start = blocks("3. Start the first host")
+def write_files(first: Host, more_variables: str = "") -> None:
+    """The files of step 3."""
+    compose, variables, _ = blocks("3. Start the first host")
     assert compose == (EXAMPLE / "compose.yaml").read_text()
     (first.home / "compose.yaml").write_text(compose)
-    (first.home / ".env").write_text(variables)
-    old = "import shop; shop.migrate(); shop.app.test_client().put('/products/old', data=b'before Quire')"
-    first.must(f'docker compose run --rm --no-TTY app python3 -c "{old}"')
-    customer.acknowledged["old"] = b"before Quire"
-    first.must(start)
+    (first.home / ".env").write_text(variables + more_variables)
+
+
+def start_cluster(hosts: list[Host]) -> None:
+    """The commands of steps 3 to 5."""
+    print("the hosts start")
+    first = hosts[0]
+    first.must(blocks("3. Start the first host")[2])
     first.must(blocks("4. Invite the others")[0])
     for host in hosts[1:]:
         join(host, first)
+
+
+def set_up(hosts: list[Host], customer: Customer) -> None:
+    """Steps 3 to 6, for an app that has data already."""
+    first = hosts[0]
+    write_files(first)
+    old = "import shop; shop.migrate(); shop.app.test_client().put('/products/old', data=b'before Quire')"
+    first.must(f'docker compose run --rm --no-TTY app python3 -c "{old}"')
+    customer.acknowledged["old"] = b"before Quire"
+    start_cluster(hosts)
     assert wait_until_protected(hosts) is first
     assert first.must("docker exec shop id -u").strip() != "0"
     with customer.during("a rehearsal"):

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from customer import Customer
-from guide import HERE, Host, blocks, join, wait_until_protected
+from guide import HERE, Host, blocks, join, start_cluster, wait_until_protected, write_files
 from machines import BUILDER, Machine, make_network, wait
 
 PAGE = (HERE / "../../docs/guides/recovery.md").read_text()
@@ -24,19 +24,6 @@ AWS_EC2_METADATA_DISABLED=true
 """
 # What the page tells its reader to look for in the status.
 CURRENT, AHEAD = "up to date", "transactions that this cluster has lost"
-
-
-def set_up(hosts: list[Host]) -> None:
-    """Starts the cluster of the container guide, with an archive."""
-    print("the hosts start")
-    first = hosts[0]
-    compose, variables, start = blocks("3. Start the first host")
-    (first.home / "compose.yaml").write_text(compose)
-    (first.home / ".env").write_text(variables + VARIABLES)
-    first.must(start)
-    first.must(blocks("4. Invite the others")[0])
-    for host in hosts[1:]:
-        join(host, first)
 
 
 def wait_until_archived(host: Host) -> None:
@@ -141,7 +128,8 @@ def main(work: Path) -> None:
         builder.must("docker tag example registry.example/shop:1")
         for host in hosts:
             host.boot()
-        set_up(hosts)
+        write_files(hosts[0], VARIABLES)
+        start_cluster(hosts)
         check_current_survivor(hosts, customer)
         check_outdated_survivor(hosts, customer)
     except BaseException:
