@@ -34,9 +34,10 @@ pub(super) fn single_status(
         if let Some(problem) = mismatch(runner, active, &connected) {
             status.faults.push(runner.on_node(AppFault::of_runner(FaultCause::CommandMismatch, &problem)));
         }
-        // What runs during a move may yet fail, so no standby should follow it.
-        if let Some(active) = active.filter(|_| target.is_none()) {
-            let hints = differences::between(active, runner.report);
+        if let Some(active) = active {
+            let mut hints = differences::between(active, runner.report);
+            // The release that runs during a move may yet fail, so no standby should follow it.
+            hints.retain(|hint| target.is_none() || hint.cause != FaultCause::ReleaseDiffers);
             status.faults.extend(hints.into_iter().map(|hint| runner.on_node(hint)));
         }
     }

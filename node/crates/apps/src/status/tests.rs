@@ -157,25 +157,32 @@ fn a_standby_must_be_the_same_app() {
     assert!(recorded([NodeApps { runs, ..active() }]).faults[0].item.problem.contains("only one runs"));
 }
 
+/// The status in this stage of a move from node 2 to node 1.
+fn during_move(nodes: &BTreeMap<u64, NodeApps>, stage: MoveStage) -> AppStatus {
+    let [from, to] = [2, 1].map(|node| MoveEnd { node, failures: 0 });
+    let last_move = Some(AppMove { stage, ..AppMove::new(1, from, to, 1000) });
+    let declared = AppDeclaration { single: true, ..AppDeclaration::default() };
+    let record = AppRecord { nodes: [(1, declared)].into(), last_move, ..AppRecord::default() };
+    let [app] = statuses(nodes, &[("shop".into(), record)].into()).try_into().unwrap();
+    app
+}
+
 /// Regression: the status advised to finish the deploy of a release that was about to fail.
 #[test]
 fn standbys_are_not_compared_with_a_release_that_is_being_tried() {
-    let active = service(true, |run| run.release = Some("v2".into()));
+    let active = service(true, |run| {
+        (run.release, run.variables) = (Some("v2".into()), Some(["SECRET_KEY".into()].into()));
+    });
     let standby = service(true, |run| {
         (run.since, run.phase, run.release) = (None, Some(AppPhase::Standby), Some("v1".into()));
+        run.variables = Some(BTreeSet::new());
     });
     let nodes = [(1, active), (2, standby)].into();
-    let causes = |stage| {
-        let [from, to] = [2, 1].map(|node| MoveEnd { node, failures: 0 });
-        let last_move = Some(AppMove { stage, ..AppMove::new(1, from, to, 1000) });
-        let declared = AppDeclaration { single: true, ..AppDeclaration::default() };
-        let record = AppRecord { nodes: [(1, declared)].into(), last_move, ..AppRecord::default() };
-        let [app] = statuses(&nodes, &[("shop".into(), record)].into()).try_into().unwrap();
-        Vec::from_iter(app.faults.iter().map(|fault| fault.item.cause))
-    };
-    assert_eq!(causes(MoveStage::Out), []);
-    assert_eq!(causes(MoveStage::Back), []);
-    assert_eq!(causes(MoveStage::Done), [FaultCause::ReleaseDiffers]);
+    let causes =
+        |stage| Vec::from_iter(during_move(&nodes, stage).faults.iter().map(|fault| fault.item.cause));
+    assert_eq!(causes(MoveStage::Out), [FaultCause::VariablesMissing]);
+    assert_eq!(causes(MoveStage::Back), [FaultCause::VariablesMissing]);
+    assert_eq!(causes(MoveStage::Done), [FaultCause::ReleaseDiffers, FaultCause::VariablesMissing]);
 }
 
 #[test]
