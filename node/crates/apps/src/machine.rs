@@ -59,12 +59,10 @@ use crate::{AppPhase, CRASH_LOOP_FAILURES, Ending, Whereabouts};
 use std::time::Duration;
 
 /// Outside a move, a start of an app that has served is an outage after this long.
-const OVERDUE_AFTER: Duration = Duration::from_secs(15);
+pub const OVERDUE_AFTER: Duration = Duration::from_secs(15);
 /// Outside a move, an app gets requests after this long even if it isn't healthy, as some of its pages may work.
 /// That leaves a slow app the time for three errors, and is less than the proxy holds a request.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(20);
-/// A move's start is an outage after this long. The proxy still holds its requests, but clients begin to give up.
-const MOVE_OVERDUE_AFTER: Duration = Duration::from_secs(30);
 
 /// The flags on which the decisions depend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -116,8 +114,6 @@ enum StartAge {
     Overdue,
     /// [`HOLD_TIMEOUT`].
     HoldOver,
-    /// [`MOVE_OVERDUE_AFTER`].
-    MoveOverdue,
 }
 
 /// The process of the app or of its release command, from its spawn to its exit.
@@ -208,7 +204,7 @@ impl AppMachine {
             return false;
         }
         // A failed start that keeps running has no standby to go to.
-        process.verdict == Some(ProbeVerdict::Broken) || self.age >= StartAge::HoldOver
+        process.verdict == Some(ProbeVerdict::Broken) || self.age == StartAge::HoldOver
     }
 
     /// A probe of the app's port must not pass for a release that is untried, even if another machine serves the app.
@@ -242,24 +238,18 @@ impl AppMachine {
             _ if self.process.is_none() || !self.phase.is_starting() => None,
             StartAge::Young => Some(OVERDUE_AFTER),
             StartAge::Overdue => Some(HOLD_TIMEOUT),
-            StartAge::HoldOver => Some(MOVE_OVERDUE_AFTER),
-            StartAge::MoveOverdue => None,
+            StartAge::HoldOver => None,
         }
     }
 
-    /// The limit that the start has exceeded, if it takes so long that it is an outage. Only a first installation has none.
-    /// The outage lasts while that start is being stopped.
-    pub fn exceeded_limit(&self) -> Option<Duration> {
-        let process = self.process?;
+    /// Whether the start takes so long that it is an outage. Only a first installation and a move are excused.
+    pub fn is_overdue(&self) -> bool {
+        let Some(process) = self.process else { return false };
+        if !self.phase.is_starting() || self.age < StartAge::Overdue {
+            return false;
+        }
         // A failed start is reported as such.
-        let is_decided = matches!(process.verdict, Some(ProbeVerdict::Passed | ProbeVerdict::Broken));
-        if is_decided || !process.has_served {
-            return None;
-        }
-        if self.is_target {
-            return (self.age >= StartAge::MoveOverdue).then_some(MOVE_OVERDUE_AFTER);
-        }
-        (self.age >= StartAge::Overdue).then_some(OVERDUE_AFTER)
+        process.has_served && !self.is_target && process.verdict != Some(ProbeVerdict::Broken)
     }
 
     /// Whether the last failure of a hook still matters.
@@ -319,11 +309,7 @@ impl AppMachine {
                 self.give_up()
             }
             (AppEvent::DeadlinePassed, Releasing | Starting) => {
-                self.age = match self.age {
-                    StartAge::Young => StartAge::Overdue,
-                    StartAge::Overdue => StartAge::HoldOver,
-                    StartAge::HoldOver | StartAge::MoveOverdue => StartAge::MoveOverdue,
-                };
+                self.age = if self.age == StartAge::Young { StartAge::Overdue } else { StartAge::HoldOver };
                 Vec::new()
             }
             (AppEvent::ReleaseCommandPassed, Releasing) => {

@@ -4,11 +4,13 @@
 //! |---|---|
 //! | `list` | which apps there are, and where their runners are missing |
 //! | `single`, `instances` | the standbys of an app with `--single`; the rows of one without |
+//! | `moves` | the faults of a move |
 //! | `summary` | one row's state, from its runners |
 //! | `runner` | one runner's faults, exits and files |
 
 mod instances;
 mod list;
+mod moves;
 mod runner;
 mod single;
 mod summary;

@@ -353,7 +353,7 @@ impl Scenario {
             return Some("the app serves if it can");
         }
         let is_reported = |host: &Host| {
-            host.machine.exceeded_limit().is_some()
+            host.machine.is_overdue()
                 || matches!(host.machine.verdict(), Some(ProbeVerdict::Broken | ProbeVerdict::Unresponsive))
         };
         if world.has_served && !serves && count(is_reported) == 0 {

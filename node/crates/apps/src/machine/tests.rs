@@ -102,47 +102,10 @@ fn a_slow_release_command_counts_towards_the_apps_deadlines() {
     for event in [AppEvent::Granted, AppEvent::Finished { is_ok: true }, prepared, spawned] {
         machine.step(event);
     }
-    assert!(!machine.admits_requests() && machine.exceeded_limit().is_none());
+    assert!(!machine.admits_requests() && !machine.is_overdue());
     machine.step(AppEvent::DeadlinePassed);
-    assert_eq!(machine.exceeded_limit(), Some(OVERDUE_AFTER));
+    assert!(machine.is_overdue());
     assert_eq!(machine.step(AppEvent::ReleaseCommandPassed), [AppEffect::Spawn]);
     machine.step(spawned);
-    assert_eq!(machine.exceeded_limit(), Some(OVERDUE_AFTER));
-}
-
-/// Regression: the status exited 0 for 5 minutes, while no request was served.
-#[test]
-fn a_long_start_of_a_move_is_an_outage() {
-    let policy = RunPolicy { single: true, has_health: true, ..RunPolicy::default() };
-    let mut machine = AppMachine::start(policy, false).0;
-    let events = [
-        AppEvent::Observed(AppObservation { destination: AppDestination::Here, ..AppObservation::default() }),
-        AppEvent::Granted,
-        AppEvent::Finished { is_ok: true },
-        AppEvent::Prepared { needs_command: false },
-        AppEvent::Spawned(SpawnedApp { has_served: true, ..SpawnedApp::default() }),
-    ];
-    for event in events {
-        machine.step(event);
-    }
-    while machine.next_deadline().is_some() {
-        assert_eq!(machine.exceeded_limit(), None);
-        machine.step(AppEvent::DeadlinePassed);
-    }
-    assert_eq!(machine.exceeded_limit(), Some(MOVE_OVERDUE_AFTER));
-    assert!(!machine.admits_requests());
-
-    // A hung app takes long to stop. One that passes late ends the outage.
-    let back =
-        AppEvent::Observed(AppObservation { destination: AppDestination::Back, ..AppObservation::default() });
-    let mut late = machine;
-    for event in [back, AppEvent::Finished { is_ok: true }] {
-        machine.step(event);
-        assert!(machine.exceeded_limit().is_some(), "{machine:?}");
-    }
-    assert_eq!(machine.phase(), AppPhase::Stopping);
-    for event in [probed(ProbeVerdict::Passed), back] {
-        late.step(event);
-        assert_eq!(late.exceeded_limit(), None);
-    }
+    assert!(machine.is_overdue());
 }

@@ -1,10 +1,10 @@
 //! Lists the apps that have a record, a runner or a claim, and finds the runners that are missing.
 
 use super::instances::instances;
-use super::runner::ReportedRunner;
+use super::runner::{ReportedRunner, connected};
 use super::single::single_status;
 use super::summary::status;
-use super::{AppState, AppStatus};
+use super::{AppState, AppStatus, moves};
 use crate::record::{AppRecord, AppRecords};
 use crate::{Ending, NodeApps};
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,6 +58,9 @@ impl Service<'_> {
         }
         let mut status = single_status(self.name, &runners, self.nodes, self.record.target());
         status.revert = self.record.revert;
+        if let Some(last) = &self.record.last_move {
+            status.faults.extend(moves::long_pause(self.name, last, &connected(&runners)));
+        }
         for id in expected {
             // A node that doesn't respond is reported as such.
             let Some(node) = self.nodes.get(&id) else { continue };

@@ -185,6 +185,31 @@ fn standbys_are_not_compared_with_a_release_that_is_being_tried() {
     assert_eq!(causes(MoveStage::Done), [FaultCause::ReleaseDiffers, FaultCause::VariablesMissing]);
 }
 
+/// Regression: the status exited 0 during a hook, a catch-up or a return, however long the app had been down.
+#[test]
+fn a_long_pause_of_a_move_is_an_outage_until_a_start_passes() {
+    use AppPhase::{Activating, Draining, Healthy, Preparing, Releasing, Standby, Starting, Stopping};
+    let is_outage = |stage, origin, target, seconds: u64| {
+        let mut origin = service(true, |run| {
+            (run.phase, run.exits) = (Some(origin), vec![ExitRecord::default()]);
+        });
+        origin.time = seconds * 1000;
+        let nodes = [(1, service(true, |run| run.phase = Some(target))), (2, origin)].into();
+        during_move(&nodes, stage).faults.iter().any(|fault| fault.item.level == Severity::Degraded)
+    };
+    for target in [Standby, Activating, Preparing, Releasing, Starting] {
+        assert!(!is_outage(MoveStage::Out, Standby, target, 29));
+        assert!(is_outage(MoveStage::Out, Standby, target, 30));
+    }
+    assert!(is_outage(MoveStage::Back, Standby, Stopping, 30));
+    assert!(is_outage(MoveStage::Back, Starting, Standby, 30));
+    for origin in [Healthy, Draining, Stopping] {
+        assert!(!is_outage(MoveStage::Out, origin, Standby, 3600));
+    }
+    assert!(!is_outage(MoveStage::Out, Standby, Healthy, 30));
+    assert!(!is_outage(MoveStage::Done, Standby, Standby, 30));
+}
+
 #[test]
 fn each_standby_is_ready_or_has_an_obstacle() {
     let standby = |change: fn(&mut RunReport)| {

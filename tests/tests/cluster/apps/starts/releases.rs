@@ -369,7 +369,11 @@ fn a_release_that_never_responds_fails_the_status_and_its_trial() {
     fs::write(site.file(2, "slow"), "").unwrap();
     site.replace(2, "v2");
     site.wait("the start", || site.starts_on(2) == 1);
-    site.expect("degraded", "is starting on node 2: it isn't ready after 30s", json!({ "moving_to": "2" }));
+    site.expect(
+        "degraded",
+        "is starting on node 2: its move has paused it for over 30s",
+        json!({ "moving_to": "2" }),
+    );
     // Like many hung apps, it now ends only by SIGKILL.
     let [app] = site.commands[&2].app().try_into().unwrap();
     kill(app, Signal::SIGSTOP).unwrap();

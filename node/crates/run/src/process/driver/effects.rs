@@ -7,7 +7,7 @@ use crate::process::deployment::DeploymentState;
 use crate::process::launcher::ProcessKind;
 use crate::process::{output, sidecar};
 use quire_node_apps::health::ProbeHistory;
-use quire_node_apps::machine::{AppEffect, AppEvent, AppExit, SpawnedApp, StartOutcome};
+use quire_node_apps::machine::{AppEffect, AppEvent, AppExit, OVERDUE_AFTER, SpawnedApp, StartOutcome};
 use quire_node_apps::{AppPhase, Ending, ExitCause, ExitRecord};
 use quire_node_core::faults::{FaultCause, Severity};
 use quire_node_engine::runtime::clock::unix_millis;
@@ -144,7 +144,7 @@ impl<'a> Driver<'a> {
 
     /// Tells the proxy and the report of the machine's state.
     fn publish(&mut self) {
-        self.start.overdue = self.machine.exceeded_limit().map(|limit| self.raise_overdue(limit));
+        self.start.overdue = self.machine.is_overdue().then(|| self.raise_overdue());
         let (app, machine) = (self.app, &self.machine);
         if machine.admits_requests() {
             self.set_location(AppLocation::Here);
@@ -179,13 +179,13 @@ impl<'a> Driver<'a> {
         });
     }
 
-    fn raise_overdue(&self, limit: Duration) -> RaisedFault {
+    fn raise_overdue(&self) -> RaisedFault {
         let missing = self.start.process.as_ref().and_then(RunningApp::missing_listener);
         let command =
             (self.machine.phase() == AppPhase::Releasing).then_some("its release command hasn't ended");
         let problem = match self.start.failure.as_deref().or(missing).or(command) {
-            Some(why) => format!("it isn't ready after {limit:?} ({why})"),
-            None => format!("it isn't ready after {limit:?}"),
+            Some(why) => format!("it isn't ready after {OVERDUE_AFTER:?} ({why})"),
+            None => format!("it isn't ready after {OVERDUE_AFTER:?}"),
         };
         faults::raise_at(Severity::Degraded, FaultCause::AppStarting, &problem, faults::SEE_OUTPUT)
     }
