@@ -2,7 +2,7 @@
 
 While a file exists in its directory, it exits at its start (`broken`), doesn't listen yet (`slow`), or responds with
 status 500 (`sick`). With `cold`, it responds with 503 until a second after its first health check, and with
-`unavailable` for as long as that exists.
+`unavailable` for as long as that exists. With `busy`, it serves one request at a time, and takes half a second for each.
 """
 
 import http.server
@@ -31,6 +31,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
         pass
 
     def do_GET(self) -> None:
+        if os.path.exists("busy"):
+            with lock:
+                time.sleep(0.5)
         body = f"{node} {os.getpid()}\n".encode()
         status = 500 if os.path.exists("sick") else 503 if os.path.exists("cold") else 200
         if status == 503 and self.headers["User-Agent"] == "quire":

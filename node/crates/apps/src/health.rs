@@ -6,6 +6,9 @@
 //!
 //! A start that has passed a health check, and then stays silent, hangs like any later app. It just did so before it settled.
 //!
+//! The requests that have waited for a start reach the app at once, and a probe queues behind them. That is no hang while the
+//! app responds to them. A restart would only add to the backlog, and a failover might start the former release.
+//!
 //! Some apps respond with errors while they *warm up*. If a release's last pass on a machine has followed errors, they fail
 //! its start there only after [`START_TIMEOUT`]. A pass without errors excuses none, as the machine may have broken since.
 
@@ -101,6 +104,15 @@ impl ProbeHistory {
         self.errors > 0
     }
 
+    /// Whether this probe has failed only as the app is busy with the requests that have waited for its start. Later, long
+    /// polls could hide a hang in that way.
+    pub fn is_backlogged(&self, probe: &AppProbe) -> bool {
+        self.last_status.is_some()
+            && probe.uptime < START_TIMEOUT
+            && matches!(probe.outcome(), Err(HealthFailure::NoResponse(_)))
+            && probe.waits.backlog_idle_time.is_some_and(|idle| idle < PROBE_TIMEOUT)
+    }
+
     /// The last status, if the app has passed only with redirects or client errors. Those may come before any of its code.
     pub fn inconclusive_status(&self) -> Option<u16> {
         if self.has_succeeded { None } else { self.last_status }
@@ -158,7 +170,7 @@ impl ProbeHistory {
 
     /// Counts the time since the last probe, unless the app has an excuse. Returns whether it has now failed for too long.
     fn add_failure(&mut self, probe: &AppProbe, gap: Duration) -> bool {
-        if probe.waits.is_excuse() {
+        if probe.waits.is_excuse() || self.is_backlogged(probe) {
             return false;
         }
         self.failed_for += gap;
@@ -216,6 +228,25 @@ mod tests {
         assert_eq!(changes(&mut history, 2..20, SILENCE, false), [(2, Tolerated)]);
         assert_eq!(changes(&mut history, 20..102, UNAVAILABLE, false), [(20, Tolerated)]);
         assert_eq!(changes(&mut history, 102..200, SILENCE, false), [(102, Tolerated), (130, Unresponsive)]);
+    }
+
+    /// Regression: after a long migration, the requests that had waited got a sound app restarted.
+    #[test]
+    fn a_backlog_excuses_only_silence_and_only_after_a_start() {
+        let restart_at = |first_pass, failure: HealthFailure, idle| {
+            let mut history = ProbeHistory::default();
+            history.record(&AppProbe::at(first_pass, OK));
+            (6..1000).step_by(2).find(|at| {
+                let mut probe = failed(*at, failure.clone(), false);
+                probe.waits.backlog_idle_time = Some(Duration::from_secs(idle));
+                history.record(&probe) == Unresponsive
+            })
+        };
+        // Before the start has passed, and after it.
+        assert_eq!(restart_at(1, SILENCE, 1), Some(328));
+        assert_eq!(restart_at(4, SILENCE, 1), Some(328));
+        assert_eq!(restart_at(4, SILENCE, 5), Some(34));
+        assert_eq!(restart_at(4, ERROR, 1), Some(34));
     }
 
     #[test]

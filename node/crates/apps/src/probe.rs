@@ -67,6 +67,8 @@ pub struct AppWaits {
     pub lacks_leader: bool,
     /// The time since the app last read a part of an unfinished upload.
     pub upload_idle_time: Option<Duration>,
+    /// The time since it last responded to a request that had waited for [`PROBE_TIMEOUT`] or longer.
+    pub backlog_idle_time: Option<Duration>,
     /// The long transaction that holds one of its databases.
     pub transaction: Option<BlockingTransaction>,
 }

@@ -75,6 +75,9 @@ pub struct RunReport {
     pub has_health: bool,
     /// Whether the app passes that check. Its start may last some seconds longer.
     pub responds: bool,
+    /// Whether it fails that check only because it is busy with earlier requests. Nodes up to 0.6.0 drop this key.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_backlogged: bool,
     /// Why the app fails that check.
     pub health_error: Option<String>,
     /// Set while an app that hasn't become healthy keeps responding with this error.

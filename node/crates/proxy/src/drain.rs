@@ -31,6 +31,7 @@ pub struct ProxyDrain {
     /// Whether the runner has stopped waiting for its connections.
     pub(super) is_exiting: watch::Sender<bool>,
     pub(super) upload_progress: Mutex<Option<Instant>>,
+    pub(super) late_response: Mutex<Option<Instant>>,
 }
 
 impl ProxyDrain {
@@ -42,6 +43,11 @@ impl ProxyDrain {
     /// When the app on this machine last accepted more of a request's body that had been arriving for some seconds.
     pub fn last_upload_progress(&self) -> Option<Instant> {
         *lock(&self.upload_progress)
+    }
+
+    /// When the app on this machine last responded to a request for which a probe wouldn't have waited.
+    pub fn last_late_response(&self) -> Option<Instant> {
+        *lock(&self.late_response)
     }
 
     /// Waits until the app on this machine has no requests, and then closes its streams, so that it can exit. It may

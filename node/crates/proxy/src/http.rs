@@ -10,6 +10,7 @@ use super::headers::{ClientHeaders, has_name, list, offers_upgrade, write_header
 use super::timer::ResponseTimer;
 use httparse::{EMPTY_HEADER, Header, ParserConfig, Status};
 use std::mem::{MaybeUninit, take};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum number of headers in a request or a response.
@@ -66,6 +67,7 @@ enum Expected {
 /// A request whose response the client hasn't got in full.
 #[derive(Clone, Copy)]
 struct OpenRequest {
+    sent_at: Instant,
     is_head: bool,
     offers_upgrade: bool,
     /// Whether the proxy ends the connection after the response, even if the app doesn't.
@@ -87,6 +89,9 @@ pub(super) struct HttpTracker {
     is_last: bool,
     /// When the last response ended; initially, when the client was connected.
     pub responded_at: Instant,
+    /// How long the app has taken for a response that has just begun. Server errors don't count, as a web server sends
+    /// those for an app that hangs.
+    pub response_time: Option<Duration>,
     pub traffic: Traffic,
     /// Whether the next response should be the last.
     pub is_draining: bool,
@@ -103,6 +108,7 @@ impl HttpTracker {
             request: None,
             is_last: false,
             responded_at: Instant::now(),
+            response_time: None,
             traffic: Traffic::Requests,
             is_draining: false,
             timer: ResponseTimer::default(),
@@ -320,7 +326,13 @@ impl HttpTracker {
         let (is_head, offers_upgrade) = (method == "HEAD", offers_upgrade(head.headers));
         let closes = self.rewrites()
             && (has_option(head.headers, "close") || version == 0 && !has_option(head.headers, "keep-alive"));
-        self.request = Some(OpenRequest { is_head, offers_upgrade, closes, has_response: false });
+        self.request = Some(OpenRequest {
+            sent_at: Instant::now(),
+            is_head,
+            offers_upgrade,
+            closes,
+            has_response: false,
+        });
         self.timer.record_request();
         self.expected[HttpSide::Client as usize] = body;
         Ok(length)
@@ -349,6 +361,7 @@ impl HttpTracker {
             _ => body_of(head.headers)?.unwrap_or(Expected::UntilClose),
         };
         self.request = Some(OpenRequest { has_response: true, ..request });
+        self.response_time = (status < 500).then(|| request.sent_at.elapsed());
         self.timer.record_status(status);
         self.expected[HttpSide::App as usize] = body;
         let is_stream = head

@@ -5,6 +5,7 @@ use super::drain::{DrainGuards, ProxyDrain};
 use super::http::{HttpSide, HttpTracker, MessageError, Traffic};
 use super::reply::{self, ProxyReply};
 use super::socket::{BUFFER_BYTES, read, reset, wait_failed};
+use quire_node_apps::probe::PROBE_TIMEOUT;
 use quire_node_files::Files;
 use quire_node_local::note;
 use quire_node_util::lock::lock;
@@ -188,6 +189,7 @@ impl ProxyRelay {
         mut client: WriteHalf<'_>,
         moved: impl Future<Output = ()>,
     ) -> io::Result<RelayEnd> {
+        let is_local = lock(&self.guards).delivered.is_some();
         let (mut moved, mut has_moved) = (pin!(moved), false);
         loop {
             let mut output = Vec::new();
@@ -211,6 +213,9 @@ impl ProxyRelay {
                     return Ok(RelayEnd::Closed);
                 }
                 output = http.take_remainder();
+            }
+            if is_local && lock(&self.http).response_time.take().is_some_and(|time| time >= PROBE_TIMEOUT) {
+                *lock(&self.drain.late_response) = Some(Instant::now());
             }
             // A response may acknowledge any earlier change of a file, and so may its end.
             if !self.flush().await {

@@ -107,7 +107,7 @@ impl MoveKind {
 pub struct MoveTimes {
     /// Since it began.
     pub elapsed: Duration,
-    /// For how long the target has been in [`AppPhase::Starting`].
+    /// Since [`AppRunners::awaits_start`] was last false.
     pub starting: Duration,
     /// Since [`AppMove::is_running`] was last false.
     pub uptime: Duration,
@@ -137,6 +137,11 @@ impl AppRunners {
             workers.clear();
         }
         Some(AppRunners { primary, workers, time: node.time })
+    }
+
+    /// Whether the app has been spawned, and neither has passed its start nor is busy with the requests that have waited.
+    pub fn awaits_start(&self) -> bool {
+        self.primary.phase == Some(AppPhase::Starting) && !self.primary.is_backlogged
     }
 
     /// A worker is sound unless it is known to fail. It may still be waiting for an app that has just started.

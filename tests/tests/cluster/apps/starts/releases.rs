@@ -392,6 +392,35 @@ fn a_release_that_never_responds_fails_the_status_and_its_trial() {
     site.wait_probes(2);
 }
 
+/// Regression: its health checks timed out behind those requests, and the app returned to the old release.
+#[test]
+fn a_release_may_take_long_for_the_requests_that_have_waited_for_its_migration() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::new(3).with_images();
+    site.end(2, Signal::SIGTERM);
+    ["slow-migration", "busy"].into_iter().for_each(|name| fs::write(site.file(2, name), "").unwrap());
+    let migrate = "while test -e slow-migration; do sleep 0.1; done";
+    site.start_web(2, &["--restart", "--release", "v2", "--release-command", migrate]);
+    site.wait("the command", || site.commands[&2].stderr_text().contains("running the release command"));
+    // They take the app 75 s.
+    let clients = [(); 150].map(|()| {
+        let mut client = TcpStream::connect(site.listen(1)).unwrap();
+        client.set_read_timeout(Some(Duration::from_secs(240))).unwrap();
+        client.write_all(b"GET / HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n").unwrap();
+        client
+    });
+    fs::remove_file(site.file(2, "slow-migration")).unwrap();
+    for client in clients {
+        let response = std::io::read_to_string(client).unwrap();
+        assert!(response.starts_with("HTTP/1.1 200") && response.contains("\r\n\r\n2 "), "{response}");
+    }
+    site.wait_probes(2);
+    site.expect("ok", "", json!({ "state": "running", "node": "2", "moving_to": null }));
+    assert_eq!(site.starts_on(2), 1);
+}
+
 for_each_release!(from_6f477f4 = "6f477f4": an_update_finishes_under_a_leader_that_records_no_releases);
 
 fn an_update_finishes_under_a_leader_that_records_no_releases(released: &Programs) {

@@ -162,7 +162,7 @@ struct Watched {
     began: Instant,
     /// When the target's runner last reported.
     seen: Instant,
-    /// Since when the target has been in [`AppPhase::Starting`].
+    /// Since when [`AppRunners::awaits_start`] has held.
     starting_since: Option<Instant>,
     /// Since when [`AppMove::is_running`] has held.
     running_since: Option<Instant>,
@@ -201,8 +201,7 @@ async fn advance(node: &Arc<Node>, app: &str, watched: &mut Watched) -> Option<(
     match &target {
         Some(target) => {
             *seen = Instant::now();
-            let is_starting = target.primary.phase == Some(AppPhase::Starting);
-            *starting_since = is_starting.then(|| starting_since.unwrap_or(*seen));
+            *starting_since = target.awaits_start().then(|| starting_since.unwrap_or(*seen));
             *running_since = current.is_running(target).then(|| running_since.unwrap_or(*seen));
         }
         None if seen.elapsed() < GONE_TIMEOUT => return None,

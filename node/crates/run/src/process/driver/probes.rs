@@ -56,6 +56,7 @@ impl Driver<'_> {
         self.start.failure = probe.outcome().err().map(describe);
         self.raise_hints(&probe);
         self.report_health(verdict);
+        self.update_report(|report| report.is_backlogged = self.start.probes.is_backlogged(&probe));
         if let Some(delay) = self.start.probes.next_delay(&probe) {
             self.probe(delay);
         }
@@ -79,6 +80,7 @@ impl Driver<'_> {
         AppWaits {
             lacks_leader: self.app.lacks_leader(),
             upload_idle_time: self.app.proxy.last_upload_progress().map(|at| at.elapsed()),
+            backlog_idle_time: self.app.proxy.last_late_response().map(|at| at.elapsed()),
             transaction,
         }
     }
