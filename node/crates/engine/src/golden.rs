@@ -618,7 +618,7 @@ fn golden_releases_of_an_app() {
 
     let [from, to] = [2, 3].map(|node| MoveEnd { node, failures: 1 });
     let last_move = AppMove {
-        is_trial: true,
+        start_timeout_ms: Some(60_000),
         workers: Some(FormerWorkers { has_sound: true, failing: ["shop.mail".into()].into() }),
         stage: MoveStage::Done,
         error: Some("why".into()),

@@ -12,9 +12,8 @@ use std::time::Duration;
 
 /// The least time that an app gets to return after a failed move.
 const MIN_RETURN_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the app has to pass in a [trial](MoveKind::Trial), after its release command. Nobody can give that move a
-/// timeout, and the app serves nowhere meanwhile.
-const TRIAL_START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The least [`AppMove::start_timeout_ms`].
+const MIN_START_TIMEOUT_MS: u64 = 60_000;
 /// A worker has no health check, so it counts as started after this long. A large framework takes seconds to load.
 pub const WORKER_UPTIME: Duration = Duration::from_secs(10);
 /// How much longer than the app the workers may take. One may still be in its restart backoff.
@@ -34,9 +33,9 @@ pub struct AppMove {
     /// Whether it also goes back if the app responds with errors. A leader of 0.4.0 ignores this key.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fails_fast: bool,
-    /// Whether it is a [`MoveKind::Trial`]. A leader up to 0.6.0 drops this key.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_trial: bool,
+    /// In a [`MoveKind::Trial`]: how long the app may take after its release command. A leader up to 0.6.0 drops this key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_timeout_ms: Option<u64>,
     /// `None` if the move doesn't wait for workers. A leader up to 0.6.0 drops this key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workers: Option<FormerWorkers>,
@@ -99,6 +98,13 @@ impl MoveKind {
     /// Whether this is the default.
     pub fn is_manual(&self) -> bool {
         *self == MoveKind::Manual
+    }
+
+    /// The [`AppMove::start_timeout_ms`] of a move from this runner. Nobody can give a trial a timeout, and the app serves
+    /// nowhere meanwhile. So the new release gets twice the time of the old one.
+    pub fn start_timeout_ms(self, source: &RunReport) -> Option<u64> {
+        let last_ms = source.start_ms.unwrap_or(0);
+        (self == MoveKind::Trial).then(|| last_ms.saturating_mul(2).max(MIN_START_TIMEOUT_MS))
     }
 }
 
@@ -177,7 +183,7 @@ impl AppMove {
             to,
             timeout_ms,
             fails_fast: true,
-            is_trial: false,
+            start_timeout_ms: None,
             workers: None,
             stage: MoveStage::Out,
             error: None,
@@ -245,8 +251,14 @@ impl AppMove {
         if let Some(why) = run.start_error.as_ref().filter(|_| self.fails_fast) {
             return Some(Err(format!("it fails its health check: {why}")));
         }
-        if self.is_trial && self.stage == MoveStage::Out && times.starting >= TRIAL_START_TIMEOUT {
-            return Some(Err(format!("it wasn't healthy within {TRIAL_START_TIMEOUT:?} of its start")));
+        if let Some(limit_ms) = self.start_timeout_ms
+            && self.stage == MoveStage::Out
+            && times.starting >= Duration::from_millis(limit_ms)
+        {
+            let limit = Duration::from_secs(limit_ms / 1000);
+            return Some(Err(format!(
+                "it wasn't healthy within {limit:?} of its start. If it is only slow, `quire app move` gives it {timeout:?}"
+            )));
         }
         if times.elapsed < timeout {
             return None;
@@ -352,7 +364,7 @@ mod tests {
     fn only_a_trial_limits_the_apps_start_and_not_its_migration_or_its_return() {
         let [from, to] = [1, 2].map(|node| MoveEnd { node, failures: 0 });
         let manual = AppMove::new(1, from, to, 300_000);
-        let trial = AppMove { is_trial: true, ..manual.clone() };
+        let trial = AppMove { start_timeout_ms: Some(60_000), ..manual.clone() };
         let back = AppMove { stage: MoveStage::Back, ..trial.clone() };
         let mut target = runners(Vec::new());
         target.primary.phase = Some(AppPhase::Starting);
@@ -365,5 +377,16 @@ mod tests {
         assert_eq!(stage_after(&trial, 60), Some(MoveStage::Back));
         assert_eq!(stage_after(&manual, 200), None);
         assert_eq!(stage_after(&back, 200), None);
+    }
+
+    /// Regression: an app that needed over a minute to start failed each of its updates.
+    #[test]
+    fn a_trial_allows_twice_the_start_of_the_running_release() {
+        let limit =
+            |kind: MoveKind, start_ms| kind.start_timeout_ms(&RunReport { start_ms, ..RunReport::default() });
+        assert_eq!(limit(MoveKind::Trial, None), Some(60_000));
+        assert_eq!(limit(MoveKind::Trial, Some(3000)), Some(60_000));
+        assert_eq!(limit(MoveKind::Trial, Some(80_000)), Some(160_000));
+        assert_eq!(limit(MoveKind::Manual, Some(80_000)), None);
     }
 }

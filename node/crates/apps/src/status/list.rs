@@ -60,6 +60,7 @@ impl Service<'_> {
         status.revert = self.record.revert;
         if let Some(last) = &self.record.last_move {
             status.faults.extend(moves::long_pause(self.name, last, &connected(&runners)));
+            status.faults.extend(moves::failed_trial(last, &status));
         }
         for id in expected {
             // A node that doesn't respond is reported as such.

@@ -1,7 +1,7 @@
 //! What an app's last move adds to its status.
 
 use super::runner::ReportedRunner;
-use super::{AppFault, OnNode};
+use super::{AppFault, AppStatus, OnNode};
 use crate::record::AppMove;
 use crate::{AppPhase, elapsed};
 use quire_node_core::faults::{FaultCause, Severity};
@@ -41,4 +41,15 @@ pub(super) fn long_pause(
     let remedy = Some(format!("See `quire app logs {}`", quoted(name)));
     let item = AppFault { cause: FaultCause::AppStarting, level: Severity::Degraded, problem, remedy };
     Some(OnNode { node: target.to_string(), item })
+}
+
+/// The hint why a runner's own move has failed, as no command has printed that.
+pub(super) fn failed_trial(last: &AppMove, status: &AppStatus) -> Option<OnNode<AppFault>> {
+    let (node, error) = (last.to.node.to_string(), last.error.as_ref()?);
+    if last.start_timeout_ms.is_none() || !status.failed_starts.contains(&node) {
+        return None;
+    }
+    let problem = format!("the move that tried its release has failed: {error}");
+    let item = AppFault { cause: FaultCause::AppFailedToStart, level: Severity::Ok, problem, remedy: None };
+    Some(OnNode { node, item })
 }

@@ -385,6 +385,9 @@ fn a_release_that_never_responds_fails_the_status_and_its_trial() {
     });
     let returned = json!({ "state": "running", "node": "1", "moving_to": null, "failed_starts": ["2"] });
     site.expect("warning", "has failed to start on node 2", returned);
+    let status =
+        String::from_utf8(quire(&["status", "--http-addr", &site.test.node(1).http]).stdout).unwrap();
+    assert!(status.contains("within 60s of its start. If it is only slow, `quire app move`"), "{status}");
     assert_eq!(site.probes(2), [false; 2]);
 
     fs::remove_file(site.file(2, "slow")).unwrap();

@@ -129,9 +129,9 @@ pub(super) async fn begin(
             return Err("another start is trying a release".into());
         }
         info!(app, from = from.node, to = to.node, ?kind, "moving the app");
-        let is_trial = kind == MoveKind::Trial;
+        let start_timeout_ms = kind.start_timeout_ms(&source.primary);
         record.last_move =
-            Some(AppMove { fails_fast, is_trial, workers, ..AppMove::new(id, from, to, timeout_ms) });
+            Some(AppMove { fails_fast, start_timeout_ms, workers, ..AppMove::new(id, from, to, timeout_ms) });
         Ok(())
     })
     .await

@@ -184,7 +184,7 @@ impl Driver<'_> {
         self.exits += 1;
         self.update_report(|report| {
             (report.since, report.health_error, report.start_error) = (None, None, None);
-            (report.listeners, report.is_backlogged) = (None, false);
+            (report.listeners, report.start_ms, report.is_backlogged) = (None, None, false);
         });
         let recent_failures = self.app.report.borrow().recent_failures(unix_millis());
         let is_server = self.app.args.app_addr.is_some()
