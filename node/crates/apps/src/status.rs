@@ -152,6 +152,14 @@ impl Default for AppFault {
 }
 
 impl AppFault {
+    /// The fault of an app that [has a backlog](crate::RunReport::is_backlogged).
+    fn backlog(cause: FaultCause) -> AppFault {
+        let problem =
+            "it responds slowly, as it is busy with the requests that have waited for its start".into();
+        let remedy = Some("Give it time; a restart would fail those requests".into());
+        AppFault { cause, level: Severity::Degraded, problem, remedy }
+    }
+
     /// A fault about which the runner's output says more.
     fn of_runner(cause: FaultCause, problem: &str) -> AppFault {
         let remedy = Some("See the output of its `quire run` there, then restart that".into());

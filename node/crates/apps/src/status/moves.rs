@@ -34,6 +34,9 @@ pub(super) fn long_pause(
     if pause < MAX_PAUSE {
         return None;
     }
+    if runners.iter().any(|runner| runner.id == target && runner.report.is_backlogged) {
+        return Some(OnNode { node: target.to_string(), item: AppFault::backlog(FaultCause::AppStarting) });
+    }
     let mut problem = format!("its move has paused it for over {MAX_PAUSE:?}");
     if has_phase(target, AppPhase::Releasing) {
         problem += ", and its release command hasn't ended";

@@ -89,8 +89,10 @@ impl ReportedRunner<'_> {
             }
             None => {
                 let hook = hook_error.iter().map(|why| AppFault::of_runner(FaultCause::HookFailed, why));
-                let health =
-                    health_error.iter().map(|why| AppFault::of_runner(FaultCause::AppUnhealthy, why));
+                let health = health_error.iter().map(|why| match self.report.is_backlogged {
+                    true => AppFault::backlog(FaultCause::AppUnhealthy),
+                    false => AppFault::of_runner(FaultCause::AppUnhealthy, why),
+                });
                 hook.chain(health).chain(self.untried_release()).collect()
             }
         }

@@ -277,6 +277,18 @@ fn the_words_of_released_commands_become_facts() {
     assert!(app.files[0].item.skipped[0].is_special);
 }
 
+/// Regression: the status advised a restart, which failed those requests and brought the old release back.
+#[test]
+fn no_restart_is_advised_for_an_app_with_a_backlog() {
+    for is_backlogged in [false, true] {
+        let slow =
+            service(true, |run| (run.health_error, run.is_backlogged) = (Some("x".into()), is_backlogged));
+        let [fault] = recorded([slow]).faults.try_into().unwrap();
+        assert_eq!(fault.item.level, Severity::Degraded);
+        assert_eq!(fault.item.to_string().contains("then restart"), !is_backlogged, "{}", fault.item);
+    }
+}
+
 #[test]
 fn a_running_process_is_not_enough() {
     let problems = |change: fn(&mut RunReport)| {
