@@ -3,6 +3,7 @@
 While a file exists in its directory, it exits at its start (`broken`), doesn't listen yet (`slow`), or responds with
 status 500 (`sick`). With `cold`, it responds with 503 until a second after its first health check, and with
 `unavailable` for as long as that exists. With `busy`, it serves one request at a time, and takes half a second for each.
+`delay` has the seconds that its start takes.
 """
 
 import http.server
@@ -19,6 +20,8 @@ if os.path.exists("broken"):
     sys.exit(3)
 while os.path.exists("slow"):
     time.sleep(0.05)
+if os.path.exists("delay"):
+    time.sleep(float(Path("delay").read_text()))
 db = sqlite3.connect("app.db", timeout=60, isolation_level=None, check_same_thread=False)
 db.execute("CREATE TABLE IF NOT EXISTS requests(node)")
 lock = threading.Lock()

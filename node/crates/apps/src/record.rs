@@ -11,7 +11,7 @@ pub use moves::{AppMove, AppRunners, FormerWorkers, MoveEnd, MoveKind, MoveStage
 use super::data::AppData;
 use super::revert::{AppRevert, FinishedRevert};
 use super::{AppPhase, NameCheck, RunReport};
-use crate::release::{PassedReleases, ReleaseTrial};
+use crate::release::{PassedReleases, ReleaseId, ReleaseTrial};
 use quire_node_core::settings::{APP_KEY_PREFIX, ClusterSettings};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,6 +46,9 @@ pub struct AppRecord {
     /// A leader up to 0.6.0 drops this key.
     #[serde(skip_serializing_if = "PassedReleases::is_empty")]
     pub releases: PassedReleases,
+    /// The [`RunReport::start_ms`] of the last of them. A leader up to 0.6.0 drops this key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_ms: Option<u64>,
 }
 
 /// Where the app's own processes listen, rather than a web server or a port forwarder in front of them.
@@ -156,10 +159,16 @@ impl AppRecord {
             && standby.release != holder.release
     }
 
+    /// Records a release whose start has passed.
+    pub fn record_pass(&mut self, release: &ReleaseId, start_ms: Option<u64>) {
+        self.releases.record(release);
+        self.start_ms = start_ms;
+    }
+
     /// Takes the move to its next stage. `target` is the runner that has ended the last one.
     pub fn advance_move(&mut self, next: AppMove, target: Option<&RunReport>) {
         if let Some(run) = target.filter(|_| next.stage == MoveStage::Done && next.error.is_none()) {
-            self.releases.record(&run.release_id());
+            self.record_pass(&run.release_id(), run.start_ms);
         }
         self.last_move = Some(next);
     }

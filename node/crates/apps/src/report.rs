@@ -78,7 +78,7 @@ pub struct RunReport {
     /// Whether it fails that check only because it is busy with earlier requests. Nodes up to 0.6.0 drop this key.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_backlogged: bool,
-    /// How long the running app has taken to pass its start. Nodes up to 0.6.0 drop this key.
+    /// How long the running app has taken to become ready for requests. Nodes up to 0.6.0 drop this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_ms: Option<u64>,
     /// Why the app fails that check.

@@ -611,7 +611,8 @@ fn golden_releases_of_an_app() {
         difference: Some(ReleaseDifference::Untried),
         new_files: None,
     };
-    let requests = [about(AppRequest::Passed(passed.clone())), about(trial), claim];
+    let requests =
+        [about(AppRequest::Passed { release: passed.clone(), start_ms: Some(4000) }), about(trial), claim];
     let kept = golden("peers-9-releases.json", &serde_json::to_vec(&requests).unwrap());
     let read: [PeerRequest; 3] = serde_json::from_slice(&kept).unwrap();
     assert_eq!(format!("{read:?}"), format!("{requests:?}"));
@@ -626,7 +627,7 @@ fn golden_releases_of_an_app() {
         ..AppMove::new(9, from, to, 1000)
     };
     let mut record = AppRecord { last_move: Some(last_move), ..AppRecord::default() };
-    record.releases.record(&passed);
+    record.record_pass(&passed, Some(4000));
     let kept = golden("app-record-4.json", &serde_json::to_vec(&record).unwrap());
     assert_eq!(serde_json::from_slice::<AppRecord>(&kept).unwrap(), record);
 }

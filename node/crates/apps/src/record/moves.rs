@@ -100,11 +100,10 @@ impl MoveKind {
         *self == MoveKind::Manual
     }
 
-    /// The [`AppMove::start_timeout_ms`] of a move from this runner. Nobody can give a trial a timeout, and the app serves
-    /// nowhere meanwhile. So the new release gets twice the time of the old one.
-    pub fn start_timeout_ms(self, source: &RunReport) -> Option<u64> {
-        let last_ms = source.start_ms.unwrap_or(0);
-        (self == MoveKind::Trial).then(|| last_ms.saturating_mul(2).max(MIN_START_TIMEOUT_MS))
+    /// The [`AppMove::start_timeout_ms`] of a move. Nobody can give a trial a timeout, and the app serves nowhere meanwhile.
+    /// So the new release gets twice the time that the last one has taken.
+    pub fn start_timeout_ms(self, last_ms: Option<u64>) -> Option<u64> {
+        (self == MoveKind::Trial).then(|| last_ms.unwrap_or(0).saturating_mul(2).max(MIN_START_TIMEOUT_MS))
     }
 }
 
@@ -381,12 +380,10 @@ mod tests {
 
     /// Regression: an app that needed over a minute to start failed each of its updates.
     #[test]
-    fn a_trial_allows_twice_the_start_of_the_running_release() {
-        let limit =
-            |kind: MoveKind, start_ms| kind.start_timeout_ms(&RunReport { start_ms, ..RunReport::default() });
-        assert_eq!(limit(MoveKind::Trial, None), Some(60_000));
-        assert_eq!(limit(MoveKind::Trial, Some(3000)), Some(60_000));
-        assert_eq!(limit(MoveKind::Trial, Some(80_000)), Some(160_000));
-        assert_eq!(limit(MoveKind::Manual, Some(80_000)), None);
+    fn a_trial_allows_twice_the_start_of_the_last_release() {
+        assert_eq!(MoveKind::Trial.start_timeout_ms(None), Some(60_000));
+        assert_eq!(MoveKind::Trial.start_timeout_ms(Some(3000)), Some(60_000));
+        assert_eq!(MoveKind::Trial.start_timeout_ms(Some(80_000)), Some(160_000));
+        assert_eq!(MoveKind::Manual.start_timeout_ms(Some(80_000)), None);
     }
 }

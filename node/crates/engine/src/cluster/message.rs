@@ -255,7 +255,12 @@ pub enum AppRequest {
     /// Records where the app listens itself on the sender, which has the claim; returns the index to wait for.
     Listens(OwnListeners),
     /// Records that a start has passed on the sender, which has the claim; returns the index to wait for.
-    Passed(ReleaseId),
+    Passed {
+        /// What has passed.
+        release: ReleaseId,
+        /// See [`RunReport::start_ms`](quire_node_apps::RunReport::start_ms).
+        start_ms: Option<u64>,
+    },
     /// Returns [`PeerResponse::Placement`].
     Locate {
         /// A claim of the sender to release first.
@@ -465,7 +470,7 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
-            PeerRequest::App { request: AppRequest::Output(_) | AppRequest::Passed(_), .. }
+            PeerRequest::App { request: AppRequest::Output(_) | AppRequest::Passed { .. }, .. }
             | PeerRequest::Claim { new_files: Some(_), .. }
             | PeerRequest::Claim { difference: Some(_), .. } => 9,
             PeerRequest::App { request: AppRequest::Listens(_), .. } | PeerRequest::ArchiveKey => 8,

@@ -395,6 +395,31 @@ fn a_release_that_never_responds_fails_the_status_and_its_trial() {
     site.wait_probes(2);
 }
 
+/// Regression: the app was still starting on a standby, so the new release got only the shortest timeout.
+#[test]
+fn a_slow_app_is_updated_on_its_active_machine() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::new(3).with_images();
+    let update = |site: &mut Site, release, seconds| {
+        fs::write(site.file(2, "delay"), seconds).unwrap();
+        site.replace(2, release);
+        let status = || quire(&["status", "--json", "--http-addr", &site.test.node(1).http]).stdout;
+        let app = || serde_json::from_slice::<Value>(&status()).unwrap()["apps"][0].take();
+        site.wait("the trial", || app()["moving_to"] == "2");
+        // The leader ends every move, but may take longer than `wait` does.
+        while app()["moving_to"] == "2" {
+            std::thread::sleep(Duration::from_millis(500));
+        }
+        assert_eq!(app()["failed_starts"], json!([]), "{}", site.printed());
+        site.wait_probes(2);
+    };
+    update(&mut site, "v2", "40");
+    [1, 3].into_iter().for_each(|node| fs::write(site.file(node, "slow"), "").unwrap());
+    update(&mut site, "v3", "65");
+}
+
 /// Regression: its health checks timed out behind those requests, and the app returned to the old release.
 #[test]
 fn a_release_may_take_long_for_the_requests_that_have_waited_for_its_migration() {

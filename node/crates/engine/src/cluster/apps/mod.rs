@@ -76,11 +76,11 @@ pub(super) async fn handle(
         AppRequest::Listens(listeners) => {
             update_for_holder(node, from, app, |record| record.listeners = Some(listeners)).await
         }
-        AppRequest::Passed(release) => {
+        AppRequest::Passed { release, start_ms } => {
             update_for_holder(node, from, app, |record| {
                 // A move has begun since the sender looked, and may still fail.
                 if record.target().is_none() {
-                    record.releases.record(&release);
+                    record.record_pass(&release, start_ms);
                 }
             })
             .await
@@ -223,7 +223,7 @@ pub(crate) async fn record_start(node: &Arc<Node>, run: &RunReport) {
     let record = node.app_record(&run.app).unwrap_or_default();
     let mut changes = Vec::new();
     if record.has_passed_start(run) && !record.releases.is_last(&run.release_id()) {
-        changes.push(AppRequest::Passed(run.release_id()));
+        changes.push(AppRequest::Passed { release: run.release_id(), start_ms: run.start_ms });
     }
     if record.data.is_none_or(|data| data.after_start(node.id(), paths) != data) {
         changes.push(AppRequest::Started(paths.clone()));

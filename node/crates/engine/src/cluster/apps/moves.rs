@@ -129,7 +129,7 @@ pub(super) async fn begin(
             return Err("another start is trying a release".into());
         }
         info!(app, from = from.node, to = to.node, ?kind, "moving the app");
-        let start_timeout_ms = kind.start_timeout_ms(&source.primary);
+        let start_timeout_ms = kind.start_timeout_ms(record.start_ms);
         record.last_move =
             Some(AppMove { fails_fast, start_timeout_ms, workers, ..AppMove::new(id, from, to, timeout_ms) });
         Ok(())

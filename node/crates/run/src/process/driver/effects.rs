@@ -68,8 +68,6 @@ impl<'a> Driver<'a> {
                 // The loop calls `spawn`, which has to await.
                 AppEffect::Spawn | AppEffect::SpawnReleaseCommand => {}
                 AppEffect::RecordPass { warms_up } => {
-                    let uptime = self.start.process.as_ref().map(|process| process.began.elapsed());
-                    self.update_report(|report| report.start_ms = uptime.map(|it| it.as_millis() as u64));
                     app.record_pass();
                     app.launcher.record_pass(warms_up);
                 }

@@ -56,7 +56,12 @@ impl Driver<'_> {
         self.start.failure = probe.outcome().err().map(describe);
         self.raise_hints(&probe);
         self.report_health(verdict);
-        self.update_report(|report| report.is_backlogged = self.start.probes.is_backlogged(&probe));
+        // The first response counts, as a backlog may delay the pass.
+        let is_ready = matches!(probe.outcome(), Ok(Some(_))) || verdict == ProbeVerdict::Passed;
+        self.update_report(|report| {
+            report.is_backlogged = self.start.probes.is_backlogged(&probe);
+            report.start_ms = report.start_ms.or(is_ready.then_some(probe.uptime.as_millis() as u64));
+        });
         if let Some(delay) = self.start.probes.next_delay(&probe) {
             self.probe(delay);
         }
