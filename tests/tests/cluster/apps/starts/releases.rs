@@ -365,10 +365,11 @@ fn a_release_that_never_responds_fails_the_status_and_its_trial() {
         return;
     }
     let mut site = Site::new(3).with_images();
+    let before = site.starts_on(2);
     site.end(2, Signal::SIGTERM);
     fs::write(site.file(2, "slow"), "").unwrap();
     site.replace(2, "v2");
-    site.wait("the start", || site.starts_on(2) == 1);
+    site.wait("the start", || site.starts_on(2) == before + 1);
     site.expect(
         "degraded",
         "is starting on node 2: its move has paused it for over 30s",
@@ -427,6 +428,7 @@ fn a_release_may_take_long_for_the_requests_that_have_waited_for_its_migration()
         return;
     }
     let mut site = Site::new(3).with_images();
+    let before = site.starts_on(2);
     site.end(2, Signal::SIGTERM);
     ["slow-migration", "busy"].into_iter().for_each(|name| fs::write(site.file(2, name), "").unwrap());
     let migrate = "while test -e slow-migration; do sleep 0.1; done";
@@ -446,7 +448,7 @@ fn a_release_may_take_long_for_the_requests_that_have_waited_for_its_migration()
     }
     site.wait_probes(2);
     site.expect("ok", "", json!({ "state": "running", "node": "2", "moving_to": null }));
-    assert_eq!(site.starts_on(2), 1);
+    assert_eq!(site.starts_on(2), before + 1);
 }
 
 for_each_release!(from_6f477f4 = "6f477f4": an_update_finishes_under_a_leader_that_records_no_releases);
