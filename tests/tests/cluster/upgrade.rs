@@ -349,6 +349,9 @@ fn leadership_is_transferred_between_released_and_current_nodes(released: &Progr
     for upgraded in [3, 2] {
         fixture.test.make_leader(1);
         upgrade(&mut fixture, upgraded);
+        // The first release sends a transfer only once, also to a target that isn't ready.
+        let address = &fixture.test.node(upgraded).http;
+        fixture.test.wait("the upgraded node", || get(address, "/readyz?sync").status == 200);
         for to in [3, 1, 2, 3, 2, 1] {
             let term =
                 |fixture: &Fixture| fixture.test.node(fixture.leader()).raft()["term"].as_u64().unwrap();
