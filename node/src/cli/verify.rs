@@ -31,6 +31,9 @@ pub struct Report {
     /// The fingerprint of the archive's key, if an encrypted archive was verified.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archive_key_fingerprint: Option<String>,
+    /// Whether a node has caught up past the entry without comparing its replicas there.
+    #[serde(skip)]
+    was_skipped: bool,
 }
 
 /// Runs a verification and prints the report. Fails unless all replicas are identical.
@@ -79,8 +82,8 @@ pub fn verify(address: &str, files: bool, scrub: bool, timeout: Duration) -> any
     verify_with(&Client::new(address), files, scrub, timeout)
 }
 
-/// Repeats the verification while a node is still checking a replica against the log, as it does after a crash: that
-/// replica has no result yet.
+/// Repeats the verification if a node has skipped its entry, and while a node is still checking a replica against the log, as
+/// it does after a crash. Those replicas have no result.
 fn verify_with(client: &Client, files: bool, scrub: bool, timeout: Duration) -> anyhow::Result<Report> {
     let deadline = Instant::now() + timeout;
     loop {
@@ -91,7 +94,8 @@ fn verify_with(client: &Client, files: bool, scrub: bool, timeout: Duration) -> 
                 result["comparing"].as_bool().unwrap_or_else(|| released::is_comparing(why))
             })
         };
-        if !report.databases.values().flatten().any(is_compared) || Instant::now() >= deadline {
+        let lacks_results = report.was_skipped || report.databases.values().flatten().any(is_compared);
+        if !lacks_results || Instant::now() >= deadline {
             return Ok(report);
         }
         sleep(RETRY_BACKOFF);
@@ -116,11 +120,16 @@ fn verify_once(client: &Client, files: bool, scrub: bool, timeout: Duration) -> 
         faults: Vec::new(),
         databases: BTreeMap::new(),
         archive_key_fingerprint: None,
+        was_skipped: false,
     };
     for node in &nodes {
         let id: u64 = node.id.parse().context("a node in /nodes has no valid id")?;
         match fetch_result(client, id, index, deadline) {
             Err(error) => report.faults.push(format!("node {}: {error:#}", node.label())),
+            Ok(results) if results["skipped"] == true => {
+                report.was_skipped = true;
+                report.faults.push(format!("node {}: was still catching up at entry {index}", node.label()));
+            }
             Ok(results) => {
                 for database in list(&results["databases"]) {
                     let name = database["name"].as_str().unwrap_or_default().to_owned();
@@ -170,7 +179,7 @@ fn members(client: &Client) -> anyhow::Result<Vec<Member>> {
 fn fetch_result(client: &Client, id: u64, index: u64, deadline: Instant) -> anyhow::Result<Value> {
     loop {
         match fetch_once(client, id, index) {
-            Ok(result) if result["complete"] == true => return Ok(result),
+            Ok(result) if result["complete"] == true || result["skipped"] == true => return Ok(result),
             Ok(_) if Instant::now() >= deadline => bail!("lags behind entry {index}"),
             Err(error) if Instant::now() >= deadline => return Err(error),
             _ => sleep(Duration::from_millis(50)),

@@ -2,8 +2,9 @@
 //! leads and what was purged meanwhile.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+use quire_node::cli::verify::verify;
 use quire_tests::cluster::{NO_IDLE_CHECKPOINTS, NodeState as _, TestCluster};
-use quire_tests::http;
+use quire_tests::{http, scaled_timeout};
 use rusqlite::Connection;
 
 const NAME: &str = "store";
@@ -82,6 +83,26 @@ fn a_node_killed_in_a_checkpoint_catches_up_by_snapshot() {
     drop(next);
     test.start_with_fault(leader, None);
     test.assert_identical(NAME, QUERIES);
+}
+
+/// Regression: the verification waited for its whole timeout, and then failed as the node "lags behind".
+#[test]
+fn a_verification_is_repeated_if_a_snapshot_has_skipped_its_entry() {
+    let (mut test, writer) = prepare();
+    let (leader, others) = test.roles();
+    test.kill(others[0]);
+    let last_index = |test: &TestCluster| test.node(leader).raft()["last_log_index"].as_u64();
+    let has_result = |test: &TestCluster, index: u64| {
+        let result = http::get(&test.node(leader).http, &format!("/verify?index={index}")).json();
+        result["complete"] == true
+    };
+    let (before, address) = (last_index(&test).unwrap(), test.node(leader).http.clone());
+    let verification = std::thread::spawn(move || verify(&address, false, false, scaled_timeout() * 2));
+    test.wait("its entry", || (before..=last_index(&test).unwrap()).any(|index| has_result(&test, index)));
+    purge_past(&test, &writer, last_index(&test));
+    test.start_node(others[0]);
+    let report = verification.join().unwrap().unwrap();
+    assert!(report.identical, "{report:?}");
 }
 
 /// Regression: the node was killed when the staged file was its only record of a received state. At the restart it

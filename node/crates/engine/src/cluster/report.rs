@@ -232,8 +232,12 @@ pub fn awaited(node: &Node) -> (Vec<String>, Vec<Value>) {
 }
 
 /// This node's results of a verification. `complete` is false while a database hasn't reached that entry.
+/// `skipped` means that the node got past the entry by a snapshot, a transfer or a restart, so that only a new verification
+/// can compare it.
 pub fn verification(node: &Node, index: u64) -> Value {
-    let mut complete = node.raft_status().applied_index.is_some_and(|at| at >= index);
+    let is_applied = node.raft_status().applied_index.is_some_and(|at| at >= index);
+    let mut skipped = is_applied && !node.registry().has_dispatched_verification(index);
+    let mut complete = is_applied;
     // Databases that aren't served may take long to reach the entry.
     let (compared, faults) = (node.registry().compared(), node.registry().faults());
     let databases: Vec<Value> = node
@@ -256,6 +260,7 @@ pub fn verification(node: &Node, index: u64) -> Value {
                 if let Scrubbed::Corrupt(why) = result.scrubbed {
                     fault = Some(why);
                 }
+                skipped |= result.last_index > index && fault.is_none();
                 json!({
                     "name": name,
                     "id": id.0,
@@ -269,7 +274,7 @@ pub fn verification(node: &Node, index: u64) -> Value {
             }
         })
         .collect();
-    json!({ "node_id": node.id(), "index": index, "complete": complete, "databases": databases })
+    json!({ "node_id": node.id(), "index": index, "complete": complete, "skipped": skipped, "databases": databases })
 }
 
 /// A member's report can't be fetched.

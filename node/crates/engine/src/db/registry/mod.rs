@@ -28,6 +28,7 @@ use crate::db::apply::entry::Entry;
 use crate::db::apply::parts;
 use crate::db::context::Context;
 use crate::db::database::Database;
+use crate::db::recent::remember;
 use crate::db::registry::closed::Closed;
 use crate::db::repair::rebuild::has_files;
 use crate::db::storage::creation::{self, create_files, empty_state, move_aside};
@@ -44,7 +45,7 @@ use quire_raft::LogPosition;
 use quire_vfs::format::PageSize;
 use quire_vfs::shim::vfs::MARKER;
 use slots::{Moving, Open, Slot, Slots, Step};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -103,6 +104,8 @@ pub struct Registry {
     /// The databases whose files this process has created, and not opened yet.
     created: Mutex<BTreeSet<DbId>>,
     kept_files: Mutex<KeptFiles>,
+    /// The latest verification entries that this process has dispatched.
+    verified: Mutex<VecDeque<u64>>,
 }
 
 impl Registry {
@@ -132,6 +135,7 @@ impl Registry {
             tombstones,
             created: Mutex::default(),
             kept_files: Mutex::default(),
+            verified: Mutex::default(),
         })
     }
 
@@ -262,9 +266,15 @@ impl Registry {
 
     /// Dispatches a verification to all databases.
     pub(crate) fn verify(self: &Arc<Self>, index: u64, files: bool, scrub: bool) {
+        remember(&mut lock(&self.verified), index);
         for id in self.ids() {
             self.dispatch(id, None, |_| Entry::Verify { index, files, scrub });
         }
+    }
+
+    /// Whether the databases have got this verification. A snapshot skips the entries that it covers.
+    pub(crate) fn has_dispatched_verification(&self, index: u64) -> bool {
+        lock(&self.verified).contains(&index)
     }
 
     /// Notifies the open databases that the next entry is the first of this term.
