@@ -8,6 +8,7 @@
 //!
 //! The requests that have waited for a start reach the app at once, and a probe queues behind them. That is no hang while the
 //! app responds to them. A restart would only add to the backlog, and a failover might start the former release.
+//! The backlog is over once a probe passes again. Later, long polls would look the same, and hide a hang.
 //!
 //! Some apps respond with errors while they *warm up*. If a release's last pass on a machine has followed errors, they fail
 //! its start there only after [`START_TIMEOUT`]. A pass without errors excuses none, as the machine may have broken since.
@@ -57,7 +58,8 @@ pub enum ProbeVerdict {
 pub struct ProbeHistory {
     /// Whether the release is known to warm up with errors.
     warms_up: bool,
-    /// `None` during the start.
+    /// Both are `None` during the start.
+    first_pass: Option<Duration>,
     last_pass: Option<Duration>,
     last_probe: Duration,
     /// How long the app has failed since its last pass, without an excuse. During the start, only silence counts.
@@ -104,10 +106,13 @@ impl ProbeHistory {
         self.errors > 0
     }
 
-    /// Whether this probe has failed only as the app is busy with the requests that have waited for its start. Later, long
-    /// polls could hide a hang in that way.
+    /// Whether this probe has failed only as the app is busy with the requests that have waited for its start.
     pub fn is_backlogged(&self, probe: &AppProbe) -> bool {
+        // A probe right after the start may overtake those requests, as they come from other machines too.
+        let is_over =
+            self.first_pass.zip(self.last_pass).is_some_and(|(first, last)| last >= first + PROBE_TIMEOUT);
         self.last_status.is_some()
+            && !is_over
             && probe.uptime < START_TIMEOUT
             && matches!(probe.outcome(), Err(HealthFailure::NoResponse(_)))
             && probe.waits.backlog_idle_time.is_some_and(|idle| idle < PROBE_TIMEOUT)
@@ -128,6 +133,7 @@ impl ProbeHistory {
             if !probe.are_ports_open() {
                 return ProbeVerdict::AwaitsPorts;
             }
+            self.first_pass = Some(probe.uptime);
         }
         self.last_pass = Some(probe.uptime);
         ProbeVerdict::Passed
@@ -247,6 +253,24 @@ mod tests {
         assert_eq!(restart_at(4, SILENCE, 1), Some(328));
         assert_eq!(restart_at(4, SILENCE, 5), Some(34));
         assert_eq!(restart_at(4, ERROR, 1), Some(34));
+    }
+
+    /// Regression: an app whose health check hung was restarted only after 5 minutes, as it still answered long polls.
+    #[test]
+    fn slow_responses_are_no_backlog_once_the_app_has_kept_up() {
+        let restart_after = |last_pass: u64| {
+            let mut history = ProbeHistory::default();
+            for at in (4..=last_pass).step_by(2) {
+                assert_eq!(history.record(&AppProbe::at(at, OK)), Passed);
+            }
+            let at = (last_pass + 2..1000).step_by(2).find(|at| {
+                let mut probe = failed(*at, SILENCE, false);
+                probe.waits.backlog_idle_time = Some(Duration::ZERO);
+                history.record(&probe) == Unresponsive
+            });
+            at.unwrap() - last_pass
+        };
+        assert_eq!([8, 10, 100].map(restart_after), [320, 30, 30]);
     }
 
     #[test]

@@ -577,6 +577,20 @@ async fn a_malformed_response_becomes_502() {
     }
 }
 
+/// A web server's timeouts would otherwise excuse the hung app behind it.
+#[tokio::test(start_paused = true)]
+async fn a_server_error_is_no_late_response() {
+    let delay = Duration::from_secs(7);
+    for (status, expected) in [(200, Some(delay)), (404, Some(delay)), (500, None), (504, None)] {
+        let mut http = HttpTracker::new(None, &HeadBudget::default());
+        http.feed(http::HttpSide::Client, REQUEST.as_bytes(), &mut Vec::new()).unwrap();
+        tokio::time::advance(delay).await;
+        let response = format!("HTTP/1.1 {status} A\r\nContent-Length: 0\r\n\r\n");
+        http.feed(http::HttpSide::App, response.as_bytes(), &mut Vec::new()).unwrap();
+        assert_eq!(http.response_time, expected);
+    }
+}
+
 #[test]
 fn ambiguous_requests_are_refused_only_where_they_are_rewritten() {
     let feed = |rewrites: bool, text: &str, step: usize| {
