@@ -46,7 +46,7 @@ pub struct AppRecord {
     /// A leader up to 0.6.0 drops this key.
     #[serde(skip_serializing_if = "PassedReleases::is_empty")]
     pub releases: PassedReleases,
-    /// The [`RunReport::start_ms`] of the last of them. A leader up to 0.6.0 drops this key.
+    /// The longest [`RunReport::start_ms`] of the last of them. A leader up to 0.6.0 drops this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_ms: Option<u64>,
 }
@@ -159,10 +159,12 @@ impl AppRecord {
             && standby.release != holder.release
     }
 
-    /// Records a release whose start has passed.
+    /// Records a release whose start has passed. A runner up to 0.6.0 reports no `start_ms`.
     pub fn record_pass(&mut self, release: &ReleaseId, start_ms: Option<u64>) {
+        // A repeated start may find warm caches, which the next release won't.
+        let is_repeated = self.releases.contains(release.release.as_deref());
+        self.start_ms = if is_repeated { start_ms.max(self.start_ms) } else { start_ms.or(self.start_ms) };
         self.releases.record(release);
-        self.start_ms = start_ms;
     }
 
     /// Takes the move to its next stage. `target` is the runner that has ended the last one.
@@ -247,6 +249,18 @@ mod tests {
     fn resembles(old: &RunReport, new: &RunReport, is_linked: bool) -> bool {
         let default_name = new.data.first().cloned().unwrap_or_default();
         record(old).resembles("a", new, &NameCheck { is_linked, default_name, ..NameCheck::default() }, false)
+    }
+
+    /// Regression: after a warm start, or one under an earlier runner, a slow app's next release got the shortest timeout.
+    #[test]
+    fn only_a_new_release_shortens_the_duration_of_a_start() {
+        let mut record = AppRecord::default();
+        let starts = [("v1", Some(70)), ("v1", Some(5)), ("v1", Some(80)), ("v2", None), ("v3", Some(9))];
+        let recorded = starts.map(|(id, start_ms)| {
+            record.record_pass(&ReleaseId { release: Some(id.into()), variables: None }, start_ms);
+            record.start_ms
+        });
+        assert_eq!(recorded, [70, 70, 80, 80, 9].map(Some));
     }
 
     #[test]
