@@ -598,7 +598,8 @@ fn follow_the_recovery_guide(configure: fn(&[Machine])) {
     assert!(list.contains("shop.files"), "{list}");
 
     let advice = "`quire manual recovery 4-load-what-is-newer`";
-    wait("the advice", || survivor.run("quire status || true").contains(advice)).unwrap();
+    let check = guides.take("3. Compare it with the archive");
+    wait("the advice", || survivor.try_run(&check).is_err_and(|output| output.contains(advice))).unwrap();
     guides.follow("4. Load what is newer", [&survivor]);
     guides.follow("5. Start the app, and add machines", [&survivor]);
 
