@@ -401,6 +401,18 @@ pub struct NodeApps {
     /// What the node knows of the cluster's jobs. Nodes up to 0.6.0 send nothing.
     #[serde(skip_serializing_if = "JobTable::is_empty")]
     pub jobs: JobTable,
+    /// By app, the move that is under way. Nodes up to 0.6.0 send nothing.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub moves: BTreeMap<String, MoveAge>,
+}
+
+/// How long a node has known of a move. Unlike a time in the app's record, that needs no clocks to agree.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct MoveAge {
+    /// See [`AppMove::id`](crate::record::AppMove::id).
+    pub id: u64,
+    /// It includes the moves that this one has replaced before the app had arrived.
+    pub age_ms: u64,
 }
 
 /// A node's response to a [`RunReport`].

@@ -59,7 +59,7 @@ impl Service<'_> {
         let mut status = single_status(self.name, &runners, self.nodes, self.record.target());
         status.revert = self.record.revert;
         if let Some(last) = &self.record.last_move {
-            status.faults.extend(moves::long_pause(self.name, last, &connected(&runners)));
+            status.faults.extend(moves::long_pause(self.name, last, &connected(&runners), self.nodes));
             status.faults.extend(moves::failed_trial(last, &status));
         }
         for id in expected {

@@ -1,6 +1,6 @@
 use super::*;
 use crate::record::{AppDeclaration, AppMove, AppRecord, AppRecords, MoveEnd, MoveStage};
-use crate::{AppPhase, ClaimReport, Ending, ExitCause, NodeApps, RunReport};
+use crate::{AppPhase, ClaimReport, Ending, ExitCause, MoveAge, NodeApps, RunReport};
 use std::collections::BTreeSet;
 
 const NOW: u64 = 1_000_000;
@@ -185,29 +185,55 @@ fn standbys_are_not_compared_with_a_release_that_is_being_tried() {
     assert_eq!(causes(MoveStage::Done), [FaultCause::ReleaseDiffers, FaultCause::VariablesMissing]);
 }
 
-/// Regression: the status exited 0 during a hook, a catch-up or a return, however long the app had been down.
+/// A node that has known of a move for this long, and whose runner has no exits, as in a new container.
+fn moving(phase: AppPhase, id: u64, seconds: u64) -> NodeApps {
+    let moves = [("shop".into(), MoveAge { id, age_ms: seconds * 1000 })].into();
+    NodeApps { moves, ..service(true, |run| run.phase = Some(phase)) }
+}
+
+fn outage(stage: MoveStage, origin: NodeApps, target: NodeApps) -> Option<String> {
+    let faults = during_move(&[(1, target), (2, origin)].into(), stage).faults;
+    faults.iter().find(|fault| fault.item.level == Severity::Degraded).map(|fault| fault.item.to_string())
+}
+
+/// Regression: the status exited 0 during a stop, a hook, a catch-up or a return, however long the app had been down.
 #[test]
 fn a_long_pause_of_a_move_is_an_outage_until_a_start_passes() {
     use AppPhase::{Activating, Draining, Healthy, Preparing, Releasing, Standby, Starting, Stopping};
-    let is_outage = |stage, origin, target, seconds: u64| {
-        let mut origin = service(true, |run| {
-            (run.phase, run.exits) = (Some(origin), vec![ExitRecord::default()]);
-        });
-        origin.time = seconds * 1000;
-        let nodes = [(1, service(true, |run| run.phase = Some(target))), (2, origin)].into();
-        during_move(&nodes, stage).faults.iter().any(|fault| fault.item.level == Severity::Degraded)
+    let is_outage = |stage, origin, target, seconds| {
+        outage(stage, moving(origin, 1, seconds), moving(target, 1, seconds)).is_some()
     };
     for target in [Standby, Activating, Preparing, Releasing, Starting] {
         assert!(!is_outage(MoveStage::Out, Standby, target, 29));
         assert!(is_outage(MoveStage::Out, Standby, target, 30));
     }
+    for origin in [Draining, Stopping] {
+        assert!(!is_outage(MoveStage::Out, origin, Standby, 29));
+        assert!(is_outage(MoveStage::Out, origin, Standby, 30));
+    }
     assert!(is_outage(MoveStage::Back, Standby, Stopping, 30));
     assert!(is_outage(MoveStage::Back, Starting, Standby, 30));
-    for origin in [Healthy, Draining, Stopping] {
-        assert!(!is_outage(MoveStage::Out, origin, Standby, 3600));
-    }
+    assert!(!is_outage(MoveStage::Out, Healthy, Standby, 30));
     assert!(!is_outage(MoveStage::Out, Standby, Healthy, 30));
     assert!(!is_outage(MoveStage::Done, Standby, Standby, 30));
+}
+
+#[test]
+fn a_move_is_as_old_as_any_node_has_known_it() {
+    let is_outage = |id, seconds| {
+        outage(MoveStage::Out, moving(AppPhase::Standby, id, seconds), moving(AppPhase::Starting, 1, 0))
+            .is_some()
+    };
+    assert!(is_outage(1, 30));
+    assert!(!is_outage(7, 30), "an earlier move");
+}
+
+#[test]
+fn a_long_move_names_the_backlog_of_its_target() {
+    let mut target = moving(AppPhase::Starting, 1, 30);
+    target.runs[0].is_backlogged = true;
+    let fault = outage(MoveStage::Out, moving(AppPhase::Standby, 1, 30), target).unwrap();
+    assert!(fault.contains("Give it time"), "{fault}");
 }
 
 #[test]

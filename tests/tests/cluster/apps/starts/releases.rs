@@ -372,7 +372,7 @@ fn a_release_that_never_responds_fails_the_status_and_its_trial() {
     site.wait("the start", || site.starts_on(2) == before + 1);
     site.expect(
         "degraded",
-        "is starting on node 2: its move has paused it for over 30s",
+        "is starting on node 2: its move has taken over 30s",
         json!({ "moving_to": "2" }),
     );
     // Like many hung apps, it now ends only by SIGKILL.
@@ -396,6 +396,27 @@ fn a_release_that_never_responds_fails_the_status_and_its_trial() {
     site.wait_probes(2);
 }
 
+/// Regression: the pause counted from the app's last exit there, so the status exited 0.
+#[test]
+fn a_hung_release_fails_the_status_after_the_old_machine_and_the_leader_have_changed() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::new(3).with_images();
+    site.test.make_leader(1);
+    let before = site.starts_on(2);
+    site.end(2, Signal::SIGTERM);
+    fs::write(site.file(2, "slow"), "").unwrap();
+    site.replace(2, "v2");
+    site.wait("the start", || site.starts_on(2) == before + 1);
+    site.end(1, Signal::SIGTERM);
+    site.test.stop(1);
+    fs::remove_file(site.test.node(1).dir.join("apps")).unwrap();
+    site.test.start_node(1);
+    site.start_web(1, &["--restart", "--release", "v1"]);
+    site.expect("degraded", "its move has taken over 30s", json!({ "moving_to": "2" }));
+}
+
 /// Regression: the app was still starting on a standby, so the new release got only the shortest timeout.
 #[test]
 fn a_slow_app_is_updated_on_its_active_machine() {
@@ -409,8 +430,10 @@ fn a_slow_app_is_updated_on_its_active_machine() {
         let status = || quire(&["status", "--json", "--http-addr", &site.test.node(1).http]).stdout;
         let app = || serde_json::from_slice::<Value>(&status()).unwrap()["apps"][0].take();
         site.wait("the trial", || app()["moving_to"] == "2");
-        // The leader ends every move, but may take longer than `wait` does.
+        // A move may take longer than `wait` does.
+        let deadline = Instant::now() + Duration::from_secs(300);
         while app()["moving_to"] == "2" {
+            assert!(Instant::now() < deadline, "{}", site.printed());
             std::thread::sleep(Duration::from_millis(500));
         }
         assert_eq!(app()["failed_starts"], json!([]), "{}", site.printed());

@@ -168,13 +168,14 @@ struct Watched {
     running_since: Option<Instant>,
 }
 
-/// Takes the moves through their stages while this node leads, for as long as it runs.
+/// Records the age of each move, and takes it through its stages while this node leads. Runs as long as the node.
 pub async fn run(node: Arc<Node>) {
     let (mut settings, mut watched) = (node.settings().cluster(), BTreeMap::<String, Watched>::new());
     loop {
         settings.mark_unchanged();
         let moves = node.app_records().into_iter().filter_map(|(app, record)| Some((app, record.last_move?)));
         let moves: BTreeMap<_, _> = moves.filter(|(_, last)| last.target().is_some()).collect();
+        node.apps.move_ages.update(&moves);
         let leads = node.leadership().leading().is_ok();
         watched.retain(|app, it| leads && moves.get(app) == Some(&it.current));
         if moves.is_empty() && settings.changed().await.is_err() {

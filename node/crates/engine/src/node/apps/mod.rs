@@ -6,10 +6,12 @@
 
 pub(crate) mod claims;
 pub(crate) mod jobs;
+mod move_ages;
 pub(crate) mod output;
 
 use super::Node;
 use crate::runtime::clock;
+use move_ages::MoveAges;
 use quire_node_apps::data::AppData;
 use quire_node_apps::record::{AppDeclaration, AppRecord, AppRecords};
 use quire_node_apps::responses::ResponseCounts;
@@ -67,6 +69,7 @@ pub(crate) struct LocalApps {
     claims: Mutex<BTreeMap<SessionId, ClaimReport>>,
     /// By app, what its proxies on this machine have counted since the node's start. It outlasts the runners.
     responses: Mutex<BTreeMap<String, ResponseCounts>>,
+    pub(crate) move_ages: MoveAges,
     /// Held while the file is written.
     storing: Mutex<()>,
     /// Held while this node sends a declaration, so that they arrive in order.
@@ -80,8 +83,8 @@ impl LocalApps {
         let path = directory.join("apps");
         let departed = std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         let runners = Mutex::new(Runners { departed: departed.unwrap_or_default(), ..Runners::default() });
-        let (claims, responses, storing, declaring, writing) = Default::default();
-        LocalApps { path, runners, claims, responses, storing, declaring, writing }
+        let (claims, responses, move_ages, storing, declaring, writing) = Default::default();
+        LocalApps { path, runners, claims, responses, move_ages, storing, declaring, writing }
     }
 
     /// Writes the file. Blocks.
@@ -250,6 +253,7 @@ impl Node {
             version,
             imports: Vec::new(),
             jobs: self.jobs.table(),
+            moves: self.apps.move_ages.report(),
         }
     }
 
