@@ -204,6 +204,13 @@ fn rows_and_files_are_reverted_together() {
     the_whole_app_survives(&[Revert::Interrupted(2500), Revert::Undone].map(Fault::Revert));
 }
 
+/// Regression: the revert was requested while the move waited for its worker, and was rightly refused.
+#[test]
+fn a_revert_follows_a_move_whose_client_has_left() {
+    use single::plan::{Fault, Revert};
+    the_whole_app_survives(&[Fault::Move(1000), Fault::Revert(Revert::Plain)]);
+}
+
 #[test]
 fn rows_and_files_are_restored_together() {
     the_whole_app_survives(&[single::plan::Fault::Restore; 2]);

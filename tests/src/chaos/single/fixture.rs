@@ -378,6 +378,18 @@ impl Fixture {
         await_recovery(&mut self.nodes, may_last).with_context(|| self.logs())
     }
 
+    /// Waits until no move is under way. One may outlast its step, while the app writes and the verdict is healthy.
+    fn wait_no_move(&self) -> anyhow::Result<()> {
+        retry(|| {
+            let leader = self.nodes.leader().context("there is no leader")?;
+            let list = self.nodes.request(leader, "GET", "/nodes?ver=2&details", "", REQUEST_TIMEOUT)?;
+            let app = &list.json()["apps"][0];
+            ensure!(app["name"] == APP && app["moving_to"].is_null(), "the app hasn't settled: {app}");
+            Ok(())
+        })
+        .with_context(|| self.logs())
+    }
+
     /// The last lines of the commands' and nodes' logs.
     fn logs(&self) -> String {
         let mut logs = String::new();
@@ -393,6 +405,7 @@ impl Fixture {
     /// Injects a step's faults, waits, and heals them. Returns false if none could be injected.
     pub fn step(&mut self, step: &Step, observers: &Observers) -> anyhow::Result<bool> {
         if step.faults.iter().any(Fault::is_exclusive) {
+            self.wait_no_move()?;
             self.wait_write("the app to write", now(), None)?;
             self.wait_verdict()?;
         }
