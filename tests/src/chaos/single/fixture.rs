@@ -382,12 +382,16 @@ impl Fixture {
     fn wait_no_move(&self) -> anyhow::Result<()> {
         retry(|| {
             let leader = self.nodes.leader().context("there is no leader")?;
-            let list = self.nodes.request(leader, "GET", "/nodes?ver=2&details", "", REQUEST_TIMEOUT)?;
-            let app = &list.json()["apps"][0];
+            let app = &self.status(leader)?["apps"][0];
             ensure!(app["name"] == APP && app["moving_to"].is_null(), "the app hasn't settled: {app}");
             Ok(())
         })
         .with_context(|| self.logs())
+    }
+
+    /// What a node reports of the cluster and its apps.
+    fn status(&self, id: u64) -> anyhow::Result<Value> {
+        Ok(self.nodes.request(id, "GET", "/nodes?ver=2&details", "", REQUEST_TIMEOUT)?.json())
     }
 
     /// The last lines of the commands' and nodes' logs.
@@ -557,8 +561,7 @@ impl Fixture {
         self.start_command(standby)?;
         let mut node = None;
         wait("a healthy app", || {
-            let list = self.nodes.request(standby, "GET", "/nodes?ver=2&details", "", MOVE_TIMEOUT);
-            let app = list.map_or(Value::Null, |list| list.json()["apps"][0].take());
+            let app = &self.status(standby).unwrap_or_default()["apps"][0];
             node = app["node"].as_str().and_then(|id| id.parse().ok());
             app["moving_to"].is_null() && app["since"].is_u64() && app["state"] != "starting"
         })?;
