@@ -14,6 +14,17 @@
 //!
 //! **Each call is idempotent.** A signal can make the kernel discard a reply that it has accepted, and restart the
 //! call. The restarted call gets the same reply and has no further effect.
+//!
+//! **No signal fails a transaction that has committed.** If the handler lacks `SA_RESTART`, an interrupted call fails with
+//! `EINTR` instead. These are SQLite's calls from the commit frame on:
+//!
+//! | call | after `EINTR` |
+//! |---|---|
+//! | a write: the commit frame, checksums, padding, or to extend the wal-index | SQLite repeats it, which is like a restart |
+//! | `ftruncate`, for `journal_size_limit` | SQLite repeats it |
+//! | `fsync`, `fdatasync` | can't happen, as they aren't intercepted |
+//! | an unlock | SQLite ignores the error, and the watchdog releases the lock ([`super::locks`]) |
+//! | a lock for an automatic checkpoint, `close` | SQLite ignores the error |
 
 use super::confirmation::{ConfirmationPolicy, DeferredConfirmation};
 use super::kernel::SyscallReply;
@@ -583,15 +594,6 @@ impl SupervisedDb {
         let is_allowed =
             self.is_extension_writing(&state) || state.connection.wal_truncate() == Verdict::Forward;
         if is_allowed { SyscallReply::Continue } else { SyscallReply::Fail(EIO) }
-    }
-
-    /// A writer's fsync returns success without syncing, as the Raft log makes commits durable.
-    pub(super) fn sync_wal(&self, notification: &Notification<'_>) -> SyscallReply {
-        if self.state_for(notification).connection.is_writing() {
-            SyscallReply::Done(0)
-        } else {
-            SyscallReply::Continue
-        }
     }
 
     /// Called when the process has exited. The node must see a broken connection, so nothing is sent. But the gate lock

@@ -70,8 +70,6 @@ impl Supervisor {
                 database.lock_file(notification, &process, &open, &read_lock(notification, args[2])?)
             }
             _ if is_lock => SyscallReply::Continue,
-            (libc::SYS_fsync | libc::SYS_fdatasync, FileKind::Wal) => database.sync_wal(notification),
-            (libc::SYS_fsync | libc::SYS_fdatasync, _) => SyscallReply::Continue,
             (libc::SYS_ftruncate, FileKind::Wal) => database.truncate_wal(notification),
             (libc::SYS_pwrite64, FileKind::Wal) if args[2] <= MAX_WRITE => {
                 database.write_wal(notification, args[1], args[2] as usize, WriteOffset::Given(args[3]))?.0
@@ -179,7 +177,6 @@ impl Supervisor {
 /// Handles a call other than a lock on the read-only descriptor of an empty file.
 fn on_empty_file(empty: &EmptyFile, call: libc::c_long, args: [u64; 6]) -> SyscallReply {
     match call {
-        libc::SYS_fsync | libc::SYS_fdatasync => SyscallReply::Continue,
         libc::SYS_ftruncate if args[1] == 0 => SyscallReply::Done(0),
         libc::SYS_write if args[2] == 0 => SyscallReply::Done(0),
         // `touch` duplicates its descriptor. So does a shell's `>`, whose writes could then fail without a reason.

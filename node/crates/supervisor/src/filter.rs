@@ -4,6 +4,9 @@
 //! numbers from [`ReservedFds`], which lets the filter recognize their calls. A program with many open files can reach
 //! these numbers too, so the filter doesn't deny such a call: it notifies the supervisor, which knows the file.
 //!
+//! **Syncs are never intercepted.** A signal can fail any intercepted call with `EINTR`, and SQLite reports a failed sync
+//! of the WAL as a failed `COMMIT`, although the transaction has committed by then.
+//!
 //! Interfaces that would hide file operations from the filter fail with `ENOSYS`, as on a kernel that lacks them:
 //! io_uring, the x32 ABI, and opening by handle to write. Programs then fall back to ordinary calls.
 
@@ -30,14 +33,12 @@ const DUP_COMMANDS: [c_int; 2] = [libc::F_DUPFD, libc::F_DUPFD_CLOEXEC];
 /// The ioctls that clone another file's content into a file (`ioctl_ficlonerange(2)`).
 const CLONE_IOCTLS: [c_int; 2] = [0x4004_9409, 0x4020_940D];
 
-/// Calls that write to the descriptor in their first argument, sync it or close it.
+/// Calls that write to the descriptor in their first argument, or close it.
 const FIRST_ARG_FD_CALLS: &[c_long] = &[
     libc::SYS_write,
     libc::SYS_pwrite64,
     libc::SYS_close,
     libc::SYS_writev,
-    libc::SYS_fsync,
-    libc::SYS_fdatasync,
     libc::SYS_ftruncate,
     libc::SYS_fallocate,
     libc::SYS_pwritev,
@@ -298,7 +299,9 @@ mod tests {
             for call in FIRST_ARG_FD_CALLS.iter().chain(DUP_CALLS).chain(&[libc::SYS_fcntl]) {
                 assert_eq!(intercepts(*call, [number, lock, 0, 0]), expected, "call {call} on {number}");
             }
-            for call in [libc::SYS_read, libc::SYS_pread64, libc::SYS_fstat] {
+            for call in
+                [libc::SYS_read, libc::SYS_pread64, libc::SYS_fstat, libc::SYS_fsync, libc::SYS_fdatasync]
+            {
                 assert!(!intercepts(call, [number, lock, 0, 0]), "call {call} on {number}");
             }
             for call in THIRD_ARG_FD_CALLS {
