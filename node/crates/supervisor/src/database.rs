@@ -669,9 +669,13 @@ impl State {
             SQLITE_FULL => SyscallReply::Fail(ENOSPC),
             _ => SyscallReply::Fail(EIO),
         };
-        if commits {
+        let is_done = matches!(reply, SyscallReply::Done(_));
+        // A failed write may be tried again, unless it has decided the transaction.
+        if is_done || commits {
             write.progress = Ok(reply);
-            self.header_before_commit = matches!(reply, SyscallReply::Done(_)).then(|| self.header());
+        }
+        if commits {
+            self.header_before_commit = is_done.then(|| self.header());
         }
         self.last_write = Some(write);
         reply

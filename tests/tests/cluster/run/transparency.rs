@@ -165,6 +165,20 @@ print(*db.execute('SELECT count(*) FROM t').fetchone(), *db.execute('PRAGMA inte
     assert_eq!(printed(&command.env("QUIRE_OLD_KERNEL", "1").output().unwrap()), "500 ok");
 }
 
+/// The supervisor itself writes and syncs a WAL's header, and advances the file's position. If the kernel then restarts
+/// the call, that is no write at the new position.
+#[test]
+fn a_restarted_write_of_the_wal_header_takes_effect_once() {
+    let script = "
+db = write()
+db.execute('BEGIN IMMEDIATE')
+wal = int(next(n for n in os.listdir('/proc/self/fd') if os.path.realpath('/proc/self/fd/' + n).endswith('-wal')))
+header = os.pread(wal, 32, 0)
+print(os.write(wal, header), os.write(wal, header), os.lseek(wal, 0, os.SEEK_CUR))
+";
+    assert_eq!(run("", script), "32 32 32");
+}
+
 /// Regression: each round leaked a descriptor into the program, and after 2,044 rounds it couldn't write. The long form
 /// runs 100,000.
 #[test]
