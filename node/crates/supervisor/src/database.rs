@@ -28,7 +28,7 @@
 
 use super::confirmation::{ConfirmationPolicy, DeferredConfirmation};
 use super::kernel::SyscallReply;
-use super::locks::{ReadMarks, ReaderSlots, iter_slots};
+use super::locks::{CommitPhase, ReadMarks, ReaderSlots, iter_slots};
 use super::notification::Notification;
 use super::paths::{DbFile, FileKind};
 use super::process::{OpenFile, Process, last_pid};
@@ -521,16 +521,16 @@ impl SupervisedDb {
     /// any. `interrupted` counts the program's interrupted calls.
     pub(super) fn release_lost(&self, open: &OpenFile, interrupted: u64) -> bool {
         let state = try_lock(&self.state);
-        let is_published = state.as_ref().is_some_and(|state| state.is_published());
+        let phase = state.as_ref().map_or(CommitPhase::Uncommitted, |state| state.commit_phase());
         let mut locks = lock(&open.locks);
-        let lost = locks.tick(interrupted, is_published);
+        let lost = locks.tick(interrupted, phase);
         unlock_slots(open, locks.unlock_exclusive(lost.exclusive));
         let Some(mut state) = state.filter(|_| lost.write) else { return lost.exclusive != 0 };
         locks.unlock_write();
         drop(locks);
         self.confirmations.record_lost_unlock();
         state.release();
-        state.is_revoked = !is_published;
+        state.is_revoked = matches!(phase, CommitPhase::Uncommitted);
         true
     }
 
@@ -611,10 +611,10 @@ impl State {
         wal_index::raw_header(self.index)
     }
 
-    /// Whether the transaction's commit is in the wal-index. SQLite only unlocks after that.
-    fn is_published(&self) -> bool {
-        self.header_before_commit.is_some_and(|before| before != self.header())
-            && wal_index::read_header(self.index).is_some()
+    fn commit_phase(&self) -> CommitPhase {
+        let Some(before) = self.header_before_commit else { return CommitPhase::Uncommitted };
+        let is_published = before != self.header() && wal_index::read_header(self.index).is_some();
+        if is_published { CommitPhase::Published } else { CommitPhase::Committed }
     }
 
     /// Gets the node's grant and the gate lock. The error is the errno for the program's call.

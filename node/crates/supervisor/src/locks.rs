@@ -8,7 +8,7 @@
 //! | lock | the unlock was lost if |
 //! |---|---|
 //! | WRITE, after a commit | the commit is published in the wal-index |
-//! | WRITE, otherwise | no reader slot that the transaction can have used is held any more |
+//! | WRITE, without a commit | no reader slot that the transaction can have used is held any more |
 //! | a reader slot, exclusively | it is still held: SQLite keeps it for a few instructions |
 //!
 //! These states also occur briefly in a healthy program. So an unlock counts as lost only after [`GRACE_TICKS`], and
@@ -57,6 +57,16 @@ pub(super) struct ReadMarks {
     pub(super) marks: [u32; READ_MARK_COUNT],
     /// Whether the database file has all frames, so that readers take slot 0.
     pub(super) is_backfilled: bool,
+}
+
+/// How far a writer's transaction has come.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum CommitPhase {
+    Uncommitted,
+    /// SQLite may still rewrite checksums and sync the WAL, however long that takes.
+    Committed,
+    /// The commit is in the wal-index. SQLite only unlocks after that.
+    Published,
 }
 
 /// The locks whose unlock was lost.
@@ -129,10 +139,13 @@ impl IndexLocks {
         self.write.take().is_some()
     }
 
-    /// Advances the watchdog, and returns the lost locks. `interrupted` counts the calls interrupted so far;
-    /// `is_published` is whether the writer's commit is published.
-    pub(super) fn tick(&mut self, interrupted: u64, is_published: bool) -> LostLocks {
-        let ended = self.write.as_mut().filter(|write| is_published || write.slots == 0);
+    /// Advances the watchdog, and returns the lost locks. `interrupted` counts the calls interrupted so far.
+    pub(super) fn tick(&mut self, interrupted: u64, phase: CommitPhase) -> LostLocks {
+        let ended = self.write.as_mut().filter(|write| match phase {
+            CommitPhase::Uncommitted => write.slots == 0,
+            CommitPhase::Committed => false,
+            CommitPhase::Published => true,
+        });
         let write = ended.is_some_and(|write| write.age.tick(interrupted));
         let mut exclusive = 0;
         for (slot, age) in self.exclusive.iter_mut().enumerate() {
@@ -144,12 +157,13 @@ impl IndexLocks {
 
 #[cfg(test)]
 mod tests {
+    use super::CommitPhase::*;
     use super::*;
 
     const NONE: LostLocks = LostLocks { write: false, exclusive: 0 };
 
     fn after_grace(locks: &mut IndexLocks, interrupted: u64) -> LostLocks {
-        (0..GRACE_TICKS).map(|_| locks.tick(interrupted, false)).last().unwrap()
+        (0..GRACE_TICKS).map(|_| locks.tick(interrupted, Uncommitted)).last().unwrap()
     }
 
     /// A writer holds slot 2, and older readers hold slots 0 and 1.
@@ -167,7 +181,7 @@ mod tests {
         assert_eq!(after_grace(&mut locks, 100), NONE);
         // The writer restarts the WAL.
         locks.unlock_shared(0b100);
-        assert_eq!(locks.tick(100, false), NONE);
+        assert_eq!(locks.tick(100, Uncommitted), NONE);
         locks.lock_shared(0b010);
         assert_eq!(after_grace(&mut locks, 100), NONE);
     }
@@ -177,15 +191,22 @@ mod tests {
         let mut locks = writing();
         locks.unlock_shared(0b100);
         assert_eq!(after_grace(&mut locks, 7), NONE);
-        assert_eq!(locks.tick(8, false), LostLocks { write: true, ..NONE });
+        assert_eq!(locks.tick(8, Uncommitted), LostLocks { write: true, ..NONE });
         assert!(locks.unlock_write() && !locks.blocks_others());
     }
 
     #[test]
     fn a_write_lock_that_outlasts_its_commit_is_lost() {
         let mut locks = writing();
-        let lost: Vec<_> = (0..GRACE_TICKS).map(|_| locks.tick(8, true).write).collect();
+        let lost: Vec<_> = (0..GRACE_TICKS).map(|_| locks.tick(8, Published).write).collect();
         assert_eq!(lost, [false, false, false, false, true]);
+    }
+
+    #[test]
+    fn a_committed_transaction_keeps_its_lock_until_it_is_published() {
+        let mut locks = writing();
+        locks.unlock_shared(0b111);
+        assert!((0..2 * GRACE_TICKS).all(|_| locks.tick(8, Committed) == NONE));
     }
 
     #[test]
@@ -202,7 +223,7 @@ mod tests {
         let mut locks = IndexLocks::default();
         locks.lock_exclusive(0b11110, 3);
         assert_eq!(locks.unlock_exclusive(0b00011), 0b00010);
-        assert_eq!(locks.tick(4, false), NONE);
+        assert_eq!(locks.tick(4, Uncommitted), NONE);
         assert_eq!(after_grace(&mut locks, 4), LostLocks { exclusive: 0b11100, ..NONE });
     }
 }
