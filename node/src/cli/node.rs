@@ -2,7 +2,7 @@
 
 use super::configure::{configure, save_address};
 use crate::args::local_node;
-use nix::libc::{SIGINT, SIGTERM};
+use nix::sys::signal::Signal;
 use quire_node_core::lifecycle::Lifecycle;
 use quire_node_engine::config::Config;
 use quire_node_engine::config::args::NodeArgs;
@@ -11,7 +11,7 @@ use quire_node_engine::node::{Node, retirement};
 use quire_node_run::system::parent::{PARENT_PID_VARIABLE, STOP_SIGNAL, end_with_parent};
 use quire_node_run::system::restart::{self, Invocation};
 use quire_node_run::system::signal_queue::SignalQueue;
-use quire_node_run::system::systemd;
+use quire_node_run::system::{stop, systemd};
 use quire_node_server::api::auth::Auth;
 use quire_node_server::api::server::Tls;
 use quire_node_server::sql::THREAD as HTTP_THREAD;
@@ -120,6 +120,8 @@ pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
     let ending = raft.block_on(async {
         // Without a terminal, SIGHUP asks for a reload, even if there is nothing to reload.
         let _hangup = std::fs::File::open("/dev/tty").is_err().then(|| signal(SignalKind::hangup())).transpose()?;
+        // The other stop signals end a start by default. This one stays pending until the node serves.
+        SignalQueue::catch([Signal::SIGWINCH as i32])?;
         let server = start::start(config, Http { auth, tls }).await?;
         let node = server.node();
         save_address(node.config())?;
@@ -166,13 +168,25 @@ fn prepare_ephemeral(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Whether a signal that the node has caught stops it.
+fn stops_node(signal: Signal) -> bool {
+    if is_supervised() {
+        return signal == STOP_SIGNAL;
+    }
+    // Without an app, only a resized window is a second meaning.
+    signal != Signal::SIGWINCH || stop::is_stop(signal)
+}
+
 async fn serve(server: NodeServer) -> anyhow::Result<NodeEnding> {
     let node = server.node().clone();
-    let mut signals = SignalQueue::catch([SIGINT, SIGTERM])?;
+    let mut signals = SignalQueue::catch(stop::SIGNALS.map(|signal| signal as i32))?;
+    if is_supervised() {
+        signals.add(STOP_SIGNAL as i32)?;
+    }
     let gate = start::open_gate(&node)?;
     tokio::spawn(report_restore(node.clone()));
     tokio::spawn(report(node.clone()));
-    let stopped = async { while signals.next().await == SIGTERM && is_supervised() {} };
+    let stopped = async { while !Signal::try_from(signals.next().await).is_ok_and(stops_node) {} };
     let replaced = async {
         node.wait_for_successor().await;
         if is_supervised() {

@@ -87,6 +87,14 @@ impl Site {
         command.child.wait().unwrap();
     }
 
+    /// Ends a command as Ctrl-C does. A SIGINT from this process, its parent, would be a service manager's.
+    fn interrupt(&mut self, node: u64) {
+        let mut command = self.commands.remove(&node).unwrap();
+        let script = format!("kill -INT {}", command.pid());
+        assert!(Command::new("sh").args(["-c", &script]).status().unwrap().success());
+        command.child.wait().unwrap();
+    }
+
     fn printed(&self) -> String {
         self.commands.values().map(Standby::stderr_text).collect::<Vec<_>>().join("\n")
     }
@@ -335,7 +343,12 @@ fn a_service_is_missed_until_it_retires_or_is_removed() {
     site.expect("degraded", "vanished", json!({ "state": "down" }));
     site.start(1, &flags, IDLE);
     site.expect("ok", "", json!({ "state": "running" }));
+    // The app is still expected after its manager's SIGINT.
     site.end(1, Signal::SIGINT);
+    site.expect("degraded", "", json!({ "state": "down", "stopped": ["1"] }));
+    site.start(1, &flags, IDLE);
+    site.expect("ok", "", json!({ "state": "running" }));
+    site.interrupt(1);
     site.expect("ok", "", json!({ "name": null }));
     assert!(quire_fails(&site.app_command(&["remove", "shop"])).contains("no app is recorded as shop"));
 }
@@ -523,7 +536,7 @@ fn hooks_are_paired_and_their_failures_are_reported() {
 
     // No other node does better.
     fs::write(site.file(1, "broken"), "").unwrap();
-    site.end(2, Signal::SIGINT);
+    site.interrupt(2);
     site.expect(
         "degraded",
         "--on-active has failed (exit status: 1)",
@@ -639,7 +652,7 @@ fn a_failed_move_returns_the_app() {
         json!({ "ready": [] }),
     );
     // The node that has failed takes the app only on request.
-    site.end(3, Signal::SIGINT);
+    site.interrupt(3);
     fs::remove_file(site.file(2, "broken")).unwrap();
     assert_eq!(
         quire_json(&site.app_command(&["move", "web"])),

@@ -326,7 +326,7 @@ impl AppMachine {
             (AppEvent::Stop(ending), _) => {
                 // A runner that fails has lost its node, and with it the claim.
                 self.has_claim &= ending != Ending::Failed;
-                self.leave(Next::End(ending), ending == Ending::Stopped && self.ending().is_none())
+                self.leave(Next::End(ending), ending != Ending::Failed && self.ending().is_none())
             }
             (AppEvent::Observed(observation), _) => {
                 [self.observe(observation), self.review_failure(observation)].concat()

@@ -20,7 +20,7 @@ pub enum AppPhase {
     Healthy,
     /// New connections wait, while the app finishes its requests.
     Draining,
-    /// The app was sent SIGTERM.
+    /// The app was sent its signal to stop.
     Stopping,
     /// The app's last changes of files are stored.
     Flushing,

@@ -37,6 +37,24 @@ pub fn process(pid: u32) -> FileUser {
     FileUser { pid, name: name.trim().to_owned() }
 }
 
+/// Whether a process has a handler for a signal.
+pub fn catches(pid: u32, signal: i32) -> bool {
+    is_in_mask(pid, "SigCgt:", signal)
+}
+
+/// Whether a process has set a signal to `SIG_IGN`.
+pub fn ignores(pid: u32, signal: i32) -> bool {
+    is_in_mask(pid, "SigIgn:", signal)
+}
+
+fn is_in_mask(pid: u32, field: &str, signal: i32) -> bool {
+    // The process's name need not be UTF-8.
+    let status = std::fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
+    let status = String::from_utf8_lossy(&status);
+    let Some(mask) = status.lines().find_map(|line| line.strip_prefix(field)) else { return false };
+    u128::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask & (1 << (signal - 1)) != 0)
+}
+
 /// The descriptors of a process, as links to its files.
 pub fn descriptors(pid: u32) -> impl Iterator<Item = PathBuf> {
     let entries = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten();

@@ -63,7 +63,7 @@ pub struct RunConfig {
     /// Print no summary at the start, and no unreplicated files other than databases. For cron jobs.
     #[arg(long, short)]
     pub quiet: bool,
-    /// Kill the app if it still runs this many seconds after SIGTERM.
+    /// Kill the app if it still runs this many seconds after its signal to stop.
     #[arg(long, default_value_t = 10, value_name = "S")]
     pub stop_timeout: u64,
     /// Run the app on one node of the cluster at a time. Start this command on several nodes: the others

@@ -242,7 +242,7 @@ fn a_release_must_listen_at_its_forwarded_ports() {
     assert!(
         quire_fails(&site.app_command(&["move", "mail", "--timeout", "8"])).contains("sent back to node 1")
     );
-    site.end(2, Signal::SIGINT);
+    site.interrupt(2);
     drop(listener);
     site.expect("degraded", "nothing listens at the --forward target", json!({}));
 }

@@ -239,7 +239,7 @@ fn a_standby_that_replaces_a_lost_holder_removes_no_path() {
     site.expect("degraded", "", json!({ "state": "running", "node": "1" }));
     site.test.start_node(holder);
     site.expect("degraded", "quire app remove shop", json!({ "ready": [holder.to_string()] }));
-    site.end(holder, Signal::SIGINT);
+    site.interrupt(holder);
     site.deploy(1, &[]);
     site.expect("degraded", "for the database orders", json!({ "state": "running", "node": "1" }));
     quire_json(&site.app_command(&["remove", "shop"]));

@@ -74,7 +74,7 @@ impl Site {
     /// Stops the first node's command while the second is the only standby, and then starts it again.
     fn hand_over_to_second(&mut self) {
         fs::write(self.file(2, "slow"), "").unwrap();
-        self.end(3, Signal::SIGINT);
+        self.interrupt(3);
         self.end(1, Signal::SIGTERM);
         self.wait("the start", || self.starts_on(2) == 1);
         self.start_web(1, &[]);
@@ -245,7 +245,7 @@ fn a_leftover_server_passes_no_start_and_gets_no_request() {
             let error = quire_fails(&site.app_command(&["move", "web"]));
             assert!(error.contains("sent back") && error.contains("listens at the app's address"), "{error}");
         });
-        leftover.site.end(2, Signal::SIGINT);
+        leftover.site.interrupt(2);
     }
     let taken = stock(&leftover.dir.path().join("app.db"), "SELECT count(*) FROM requests").unwrap();
     assert_eq!(taken.trim(), "0");
@@ -360,7 +360,7 @@ fn a_leftover_server_gets_no_request_of_another_command() {
         "listens at the app's address",
         json!({ "standby": ["2"], "ready": [] }),
     );
-    leftover.site.end(2, Signal::SIGINT);
+    leftover.site.interrupt(2);
     // With a hook, the standby stays ready.
     leftover.start_command(2, "--on-active true --health /", &["sleep", "600"]);
     leftover.site.expect("ok", "", json!({ "node": "1", "ready": ["2"] }));

@@ -39,7 +39,7 @@ pub enum AppEffect {
     },
     /// Task: wait for the app's requests.
     Drain,
-    /// Send SIGTERM, and later SIGKILL. Cancels the task.
+    /// Send the signal to stop, and later SIGKILL. Cancels the task.
     Terminate,
     /// Have the app killed before the claim expires, however long it may otherwise take to stop.
     Kill,

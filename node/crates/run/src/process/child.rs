@@ -6,8 +6,8 @@ use super::launcher::{Launcher, ProcessKind};
 use super::orphans::{Orphans, send_signal};
 use super::output;
 use super::probe::{self, AwaitedListener};
-use super::signals::{as_stop_signal, forward, is_from_terminal};
-use super::state::InstanceState;
+use super::signals::{as_stop_request, forward, is_from_terminal};
+use super::state::{InstanceState, is_ambiguous};
 use crate::config::RunConfig;
 use nix::sys::signal::Signal;
 use nix::unistd::{Pid, getpgid};
@@ -36,6 +36,8 @@ pub(super) struct RunningApp {
     listening: JoinSet<()>,
     listeners: Vec<Arc<AwaitedListener>>,
     stop_timeout: Duration,
+    /// SIGTERM, or the signal that stops this runner. An image names the one on which its server stops gracefully.
+    pub stop_signal: Signal,
     has_terminal: bool,
     /// Whether the orphans of a failed app keep running.
     is_interactive: bool,
@@ -87,6 +89,7 @@ impl RunningApp {
             state: InstanceState::default(),
             diagnosis,
             stop_timeout: Duration::from_secs(args.stop_timeout),
+            stop_signal: Signal::SIGTERM,
             has_terminal,
             is_interactive: has_terminal && !args.restart && claim.is_none(),
             began: Instant::now(),
@@ -116,19 +119,21 @@ impl RunningApp {
         !is_own && pid > 0 && getpgid(Some(Pid::from_raw(pid.cast_signed()))).is_ok()
     }
 
-    /// Sends SIGTERM, and SIGKILL after the timeout.
+    /// Sends the stop signal, and SIGKILL after the timeout.
     pub(super) fn terminate(&mut self) {
-        self.child.id().into_iter().for_each(|pid| forward(Signal::SIGTERM as i32, pid));
+        self.orphans.forget_signals();
+        if let Some(pid) = self.child.id() {
+            self.orphans.stop(pid, self.stop_signal);
+        }
         self.listening.abort_all();
         self.state.record_termination();
         self.state.set_deadline(self.stop_timeout);
-        self.orphans.forget_signals();
     }
 
-    /// Passes on a signal other than SIGTERM.
+    /// Passes on a signal that is no stop.
     pub(super) fn forward(&mut self, number: i32) {
         let app = self.child.id();
-        let Some(signal) = as_stop_signal(number) else {
+        let Some(signal) = as_stop_request(number) else {
             let orphans = self.orphans.pids().filter(|_| app.is_none());
             return app.into_iter().chain(orphans).for_each(|pid| forward(number, pid));
         };
@@ -163,7 +168,8 @@ impl RunningApp {
             () = if_some(self.state.deadline.map(sleep_until)) => {
                 let app = self.child.id();
                 let processes = app.map_or_else(|| self.orphans.names(), |_| "the app".into());
-                note!("{processes} did not end within {:?} after SIGTERM, and is killed", self.stop_timeout);
+                let (timeout, signal) = (self.stop_timeout, self.stop_signal);
+                note!("{processes} did not end within {timeout:?} after {signal}, and is killed");
                 self.state.deadline = None;
                 match app {
                     Some(_) => self.child.start_kill()?,
@@ -201,9 +207,13 @@ impl RunningApp {
         let must_end = self.kind == ProcessKind::ReleaseCommand && self.state.status.is_some();
         let signal = self.state.orphan_signal(self.stop_timeout, self.is_interactive);
         let signal = signal.or(must_end.then_some(Signal::SIGTERM))?;
-        self.orphans.signal_new(signal, is_from_terminal(signal));
-        // A process that ignores SIGHUP is meant to keep running.
-        if signal != Signal::SIGHUP {
+        if self.state.is_terminated {
+            self.orphans.stop_new(self.stop_signal);
+        } else {
+            self.orphans.signal_new(signal, is_from_terminal(signal));
+        }
+        // A process that ignores such a signal is meant to keep running.
+        if !is_ambiguous(signal) {
             self.state.orphan_notice_at = None;
             self.state.set_deadline(self.stop_timeout);
         }

@@ -13,7 +13,7 @@ mod probes;
 
 use super::app::{App, Preparation};
 use super::child::{RunningApp, if_some};
-use super::signals::Signals;
+use super::signals::{Signals, is_interrupt};
 use crate::cluster::claim::ClaimRequest;
 use crate::cluster::neighbors;
 use crate::cluster::node_process::NodeProcess;
@@ -106,7 +106,7 @@ pub(super) struct Driver<'a> {
 }
 
 pub(super) fn ending_of(signal: Signal) -> Ending {
-    if signal == Signal::SIGINT { Ending::Retired } else { Ending::Stopped }
+    if is_interrupt(signal) { Ending::Retired } else { Ending::Stopped }
 }
 
 impl<'a> Driver<'a> {

@@ -6,7 +6,7 @@ use nix::sys::prctl::set_child_subreaper;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, getpgid, getpgrp};
-use quire_node_local::procfs::{children, process};
+use quire_node_local::procfs::{catches, children, ignores, process, with_descendants};
 use std::collections::BTreeSet;
 use tokio::signal::unix::{self, SignalKind, signal};
 
@@ -19,6 +19,8 @@ pub(crate) struct Orphans {
     all: BTreeSet<u32>,
     /// Processes that were sent a signal.
     signalled: BTreeSet<u32>,
+    /// Processes that got SIGINT with an ancestor. A second one makes many servers abandon their work.
+    interrupted: BTreeSet<u32>,
 }
 
 fn pid(id: u32) -> Pid {
@@ -43,6 +45,7 @@ impl Orphans {
             sigchld: signal(SignalKind::child())?,
             all: BTreeSet::new(),
             signalled: BTreeSet::new(),
+            interrupted: BTreeSet::new(),
         })
     }
 
@@ -73,9 +76,10 @@ impl Orphans {
         self.all.iter().for_each(|&process| send_signal(process, signal, false));
     }
 
-    /// Lets `signal_new` signal every orphan again.
+    /// Lets `signal_new` and `stop_new` signal every orphan again.
     pub(crate) fn forget_signals(&mut self) {
         self.signalled.clear();
+        self.interrupted.clear();
     }
 
     /// Signals the orphans that this method hasn't signalled yet.
@@ -83,6 +87,31 @@ impl Orphans {
         self.all
             .difference(&self.signalled)
             .for_each(|&process| send_signal(process, signal, is_from_terminal));
+        self.signalled.clone_from(&self.all);
+    }
+
+    /// Stops the app's process or an orphan: with this signal if it has a handler for it, and otherwise with SIGTERM. So a
+    /// script that would ignore SIGWINCH exits, and its server gets that signal as an orphan.
+    pub(crate) fn stop(&mut self, process: u32, signal: Signal) {
+        let signal = if catches(process, signal as i32) { signal } else { Signal::SIGTERM };
+        if signal != Signal::SIGINT {
+            return send_signal(process, signal, false);
+        }
+        // A shell catches SIGINT and waits for its command, as a terminal would have sent it to the whole group.
+        let group = getpgid(Some(pid(process)));
+        for member in with_descendants(&[process]) {
+            let is_due = getpgid(Some(pid(member))) == group && !ignores(member, signal as i32);
+            if is_due && self.interrupted.insert(member) {
+                send_signal(member, signal, false);
+            }
+        }
+    }
+
+    /// Stops the orphans that haven't been signalled yet.
+    pub(crate) fn stop_new(&mut self, signal: Signal) {
+        for process in &(&self.all - &self.signalled) - &self.interrupted {
+            self.stop(process, signal);
+        }
         self.signalled.clone_from(&self.all);
     }
 

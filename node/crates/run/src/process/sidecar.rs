@@ -16,6 +16,7 @@ use crate::cluster::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF, WAI
 use crate::cluster::report::Reporting;
 use crate::config::RunConfig;
 use crate::databases::directory::AppDirectory;
+use crate::system::stop;
 use crate::system::systemd::Relay;
 use crate::unreplicated::FileMonitor;
 use anyhow::{Context as _, anyhow, bail};
@@ -410,8 +411,8 @@ impl Sidecar<'_> {
             tokio::select! {
                 biased;
                 number = signals.next() => match as_stop_signal(number) {
-                    Some(Signal::SIGTERM) => {
-                        signal = Some(Signal::SIGTERM);
+                    Some(received) if stop::is_stop(received) => {
+                        (signal, process.stop_signal) = (Some(received), received);
                         process.terminate();
                     }
                     _ => process.forward(number),

@@ -1,14 +1,17 @@
 //! Signals that a service manager, a terminal or another process sends to `quire run`.
 //!
-//! While no app runs, as on a standby, a signal to stop ends this runner. A service of systemd 248 or later
+//! This runner performs a [stop](crate::system::stop) itself, and forwards all other signals.
+//!
+//! While no app runs, as on a standby, any signal to stop ends this runner. A service of systemd 248 or later
 //! ignores SIGHUP then, so that a reload doesn't end a standby. Signals of job control are forwarded unless this
 //! runner is a job of an interactive shell.
 
 use crate::system::signal_queue::{self, SignalQueue};
-use crate::system::systemd;
+use crate::system::{stop, systemd};
 use nix::libc;
 use nix::sys::signal::Signal;
 use nix::unistd::{getpgrp, getsid};
+use quire_node_local::note;
 use std::fs::File;
 
 /// Signals that ask a program to stop.
@@ -44,7 +47,11 @@ impl Signals {
 
     pub(crate) async fn next(&mut self) -> i32 {
         let number = self.queue.next().await;
-        self.was_asked_to_stop |= as_stop_signal(number).is_some();
+        let signal = as_stop_signal(number);
+        if signal == Some(Signal::SIGWINCH) && !self.was_asked_to_stop {
+            note!("stopping on SIGWINCH; see `quire manual run signals`");
+        }
+        self.was_asked_to_stop |= signal.is_some();
         number
     }
 
@@ -67,7 +74,21 @@ impl Signals {
 
 /// The signal with this number, if it asks a program to stop.
 pub(crate) fn as_stop_signal(number: i32) -> Option<Signal> {
-    STOP.into_iter().find(|signal| *signal as i32 == number)
+    Signal::try_from(number).ok().filter(|signal| STOP.contains(signal) || stop::is_stop(*signal))
+}
+
+/// The signal with this number, if the app may exit on it because it was asked to. At a terminal, only that tells the
+/// manager's SIGWINCH from a resized window.
+pub(crate) fn as_stop_request(number: i32) -> Option<Signal> {
+    if number == libc::SIGWINCH && signal_queue::was_from_manager(number) {
+        return Some(Signal::SIGWINCH);
+    }
+    as_stop_signal(number)
+}
+
+/// Whether the user has sent a signal as Ctrl-C, or in its place.
+pub(crate) fn is_interrupt(signal: Signal) -> bool {
+    signal == Signal::SIGINT && !(stop::is_stop(signal) && signal_queue::was_from_manager(libc::SIGINT))
 }
 
 /// Sends a signal by its number. The process may have just exited.

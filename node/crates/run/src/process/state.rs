@@ -22,13 +22,18 @@ struct StopRequest {
     at: Instant,
 }
 
+/// Whether many programs keep running after a forwarded signal: they reload on SIGHUP, and redraw on SIGWINCH.
+pub(crate) fn is_ambiguous(signal: Signal) -> bool {
+    matches!(signal, Signal::SIGHUP | Signal::SIGWINCH)
+}
+
 /// The state of an instance of the app.
 #[derive(Debug, Default)]
 pub(crate) struct InstanceState {
     /// The app's exit status, once it has ended.
     pub status: Option<ExitStatus>,
-    /// Whether this runner has sent SIGTERM.
-    is_terminated: bool,
+    /// Whether this runner has sent its signal to stop.
+    pub is_terminated: bool,
     /// When the remaining processes are killed.
     pub deadline: Option<Instant>,
     /// When the remaining processes are reported to the user.
@@ -40,15 +45,15 @@ impl InstanceState {
     /// Records a stop signal. Returns whether the signal must stop the orphans too; background processes ignore the
     /// terminal's SIGHUP.
     pub(crate) fn record_signal(&mut self, signal: Signal) -> bool {
-        let is_stop = self.status.is_none() || signal != Signal::SIGHUP;
+        let is_stop = self.status.is_none() || !is_ambiguous(signal);
         if is_stop {
             self.stop_request = Some(StopRequest { signal, at: Instant::now() });
         }
         is_stop
     }
 
-    /// Records that this runner has sent SIGTERM. An app that has survived SIGHUP or SIGQUIT until then wasn't asked to
-    /// stop: it has reloaded, or printed its threads.
+    /// Records that this runner has sent its signal to stop. An app that has survived a signal other than SIGINT until then
+    /// wasn't asked to stop: it has reloaded, or printed its threads.
     pub(crate) fn record_termination(&mut self) {
         self.is_terminated = true;
         self.stop_request.take_if(|request| self.status.is_none() && request.signal != Signal::SIGINT);
@@ -65,11 +70,9 @@ impl InstanceState {
         self.deadline.get_or_insert_with(|| Instant::now() + timeout);
     }
 
-    /// The signal that asked the app to stop. SIGHUP counts only within the timeout, as many programs reload on it
-    /// and keep running.
+    /// The signal that asked the app to stop. One that [is ambiguous](is_ambiguous) counts only within the timeout.
     pub(crate) fn stop_request(&self, timeout: Duration) -> Option<Signal> {
-        let is_stop =
-            |request: &StopRequest| request.signal != Signal::SIGHUP || request.at.elapsed() < timeout;
+        let is_stop = |request: &StopRequest| !is_ambiguous(request.signal) || request.at.elapsed() < timeout;
         self.stop_request.filter(is_stop).map(|request| request.signal)
     }
 

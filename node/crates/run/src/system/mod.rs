@@ -7,4 +7,5 @@ pub mod libc;
 pub mod parent;
 pub mod restart;
 pub mod signal_queue;
+pub mod stop;
 pub mod systemd;

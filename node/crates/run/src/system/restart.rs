@@ -5,7 +5,7 @@
 //! tell afterwards whether its platform has asked it to exit, too.
 
 use super::parent::PARENT_PID_VARIABLE;
-use super::signal_queue;
+use super::{signal_queue, stop};
 use anyhow::Context as _;
 use nix::libc::{self, SIGINT, SIGTERM};
 use nix::sys::prctl::set_child_subreaper;
@@ -32,11 +32,12 @@ impl Invocation {
 
     /// Executes the same command as a standby. Returns `Ok` only if the process has been asked to exit.
     pub fn restart(self) -> anyhow::Result<()> {
-        for number in [SIGTERM, SIGINT] {
-            // SAFETY: installs no handler. A signal that arrives after the check below ends the process.
-            unsafe { libc::signal(number, libc::SIG_DFL) };
+        for signal in stop::SIGNALS {
+            // SAFETY: installs no handler. A later signal has its default action.
+            unsafe { libc::signal(signal as i32, libc::SIG_DFL) };
         }
-        if signal_queue::was_sent(SIGTERM) || signal_queue::was_sent(SIGINT) {
+        let is_stopped = |signal| signal_queue::was_sent(signal as i32) && stop::is_stop(signal);
+        if signal_queue::was_sent(SIGINT) || stop::SIGNALS.into_iter().any(is_stopped) {
             return Ok(());
         }
         note!("this node has handed its archive over; standing by in case its successor ends");

@@ -6,6 +6,7 @@
 
 use nix::errno::Errno;
 use nix::libc;
+use nix::unistd::getppid;
 use std::ffi::c_void;
 use std::io;
 use std::os::fd::IntoRawFd;
@@ -22,6 +23,9 @@ struct Slot {
     /// Whether the signal has ever arrived by `sigqueue`, and in any other way.
     was_queued: AtomicBool,
     was_sent: AtomicBool,
+    /// Whether it has ever come from a terminal, and from the [manager](super::stop).
+    was_from_terminal: AtomicBool,
+    was_from_manager: AtomicBool,
     /// The socket that wakes the signal's queue. It is never closed.
     waker: AtomicI32,
 }
@@ -33,6 +37,8 @@ impl Slot {
             is_from_terminal: AtomicBool::new(false),
             was_queued: AtomicBool::new(false),
             was_sent: AtomicBool::new(false),
+            was_from_terminal: AtomicBool::new(false),
+            was_from_manager: AtomicBool::new(false),
             waker: AtomicI32::new(-1),
         }
     }
@@ -47,6 +53,12 @@ extern "C" fn handle(number: libc::c_int, info: *mut libc::siginfo_t, _context: 
     // SAFETY: with `SA_SIGINFO`, the kernel passes a valid structure.
     let code = unsafe { (*info).si_code };
     slot.is_from_terminal.store(code == libc::SI_KERNEL, SeqCst);
+    slot.was_from_terminal.fetch_or(code == libc::SI_KERNEL, SeqCst);
+    if code == libc::SI_USER {
+        // SAFETY: as above, and `kill` sets this field. It is 0 if the sender is outside this namespace.
+        let sender = unsafe { (*info).si_pid() };
+        slot.was_from_manager.fetch_or([0, 1, getppid().as_raw()].contains(&sender), SeqCst);
+    }
     let has_arrived = if code == libc::SI_QUEUE { &slot.was_queued } else { &slot.was_sent };
     has_arrived.store(true, SeqCst);
     slot.is_pending.store(true, SeqCst);
@@ -61,6 +73,16 @@ extern "C" fn handle(number: libc::c_int, info: *mut libc::siginfo_t, _context: 
 /// Whether the last signal of this number came from a terminal, rather than from a process.
 pub(crate) fn is_from_terminal(number: i32) -> bool {
     Slot::of(number).is_some_and(|slot| slot.is_from_terminal.load(SeqCst))
+}
+
+/// Whether a signal of this number has ever come from a terminal.
+pub(super) fn was_from_terminal(number: i32) -> bool {
+    Slot::of(number).is_some_and(|slot| slot.was_from_terminal.load(SeqCst))
+}
+
+/// Whether one has ever come from the [manager](super::stop).
+pub(crate) fn was_from_manager(number: i32) -> bool {
+    Slot::of(number).is_some_and(|slot| slot.was_from_manager.load(SeqCst))
 }
 
 /// Whether a signal of this number has ever arrived by `sigqueue`.
@@ -91,7 +113,7 @@ impl SignalQueue {
     }
 
     /// Catches one more signal.
-    pub(crate) fn add(&mut self, number: i32) -> io::Result<()> {
+    pub fn add(&mut self, number: i32) -> io::Result<()> {
         Slot::of(number).ok_or(Errno::EINVAL)?.waker.store(self.waker, SeqCst);
         // SAFETY: all zeros are a valid `sigaction` with an empty mask, and the handler is async-signal-safe.
         Errno::result(unsafe {

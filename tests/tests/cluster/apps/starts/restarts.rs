@@ -85,7 +85,7 @@ fn a_start_that_hangs_fails_the_status_unless_it_is_the_first() {
     site.expect("ok", "", json!({ "ready": ["2"] }));
 
     // The standby has never run the app, and knows from the cluster that it has served.
-    site.end(1, Signal::SIGINT);
+    site.interrupt(1);
     let text = "is starting on node 2: it isn't ready after 15s (nothing listens at --app-addr";
     let app = site.expect("degraded", text, json!({ "node": "2" }));
     fs::remove_file(site.file(2, "slow")).unwrap();

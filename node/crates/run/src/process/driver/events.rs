@@ -4,7 +4,7 @@ use super::{Driver, HANDOVER_DELAY, TaskResult, ending_of, notify_standby};
 use crate::process::app::Preparation;
 use crate::process::signals::as_stop_signal;
 use crate::process::state::exit_code;
-use crate::system::systemd;
+use crate::system::{stop, systemd};
 use anyhow::anyhow;
 use nix::sys::signal::Signal;
 use quire_node_apps::machine::{AppEvent, AppExit, AppObservation};
@@ -41,12 +41,13 @@ impl Driver<'_> {
         let is_app = self.machine.phase() != AppPhase::Releasing;
         match (self.start.process.as_mut().filter(|_| is_app), as_stop_signal(number)) {
             // Only the app knows whether other signals stop it.
-            (Some(process), signal) if signal != Some(Signal::SIGTERM) => process.forward(number),
+            (Some(process), signal) if !signal.is_some_and(stop::is_stop) => process.forward(number),
             // `systemctl reload` on a standby.
             (None, Some(Signal::SIGHUP)) if systemd::is_main_process() => {}
             (process, Some(signal)) => {
-                if process.is_none() {
-                    self.code.get_or_insert(128 + signal as u8);
+                match process {
+                    Some(process) => process.stop_signal = signal,
+                    None => _ = self.code.get_or_insert(128 + signal as u8),
                 }
                 self.step(AppEvent::Stop(ending_of(signal)));
             }
