@@ -14,7 +14,17 @@ LINK = re.compile(r"\]\(([^)\s]+)\)")
 SOURCE = re.compile(r"[\w.*/{},-]*\w[\w*}-]*\.(?:rs|py|sh|tcl|c|toml|json|jsonl)\b")
 MADE = {".git", "target", "corpus", "artifacts", "node_modules", "__pycache__"}
 # Files that are made elsewhere.
-READERS = {"FIRST-EPOCH.json", "app.py", "manage.py", "settings.py", "shop.py", "quire.json", "quire.toml", "users.json"}
+READERS = {
+    "FIRST-EPOCH.json",
+    "app.py",
+    "manage.py",
+    "settings.py",
+    "shop.py",
+    "sqlite3.c",
+    "quire.json",
+    "quire.toml",
+    "users.json",
+}
 SOURCE_FOLDER = re.compile(r"`((?:\w+/src|tests|docs)(?:/[\w-]+)+)/?`")
 # A decision may be named by its number alone. An anchor in capitals is a placeholder.
 PAGE = re.compile(r"\b(docs/(?:[\w/-]+\.(?:md|json|svg)|decisions/\d{4}))(?:#([a-z0-9-]+))?")

@@ -1,5 +1,6 @@
-//! The SQLite versions under test: the oldest that Quire supports, the distribution's, and the newest in the
-//! registry. `tests/sqlite/fetch` downloads them; `QUIRE_SQLITE="3.45.3 3.50.4"` adds more.
+//! The SQLite versions under test: the oldest that Quire supports, the distribution's, and the newest in each of
+//! two registries, as either may lag. `tests/sqlite/fetch` downloads them. `QUIRE_SQLITE="3.45.3 /src/sqlite3.c"` adds
+//! releases and amalgamations.
 
 use crate::hosts::{Host, Load, Program, skip};
 use crate::toolchains::ProgramGroup;
@@ -13,6 +14,8 @@ use std::process::Command;
 pub struct Sqlite {
     /// Its version.
     pub version: String,
+    /// A name for its databases. Two of them may have the same version, but not the same name.
+    pub name: String,
     program: Program,
     /// The variable that makes Python find it, and its value; the distribution's needs none.
     search_path: Option<(&'static str, PathBuf)>,
@@ -22,8 +25,19 @@ impl Sqlite {
     /// All available versions. Prints them, and which are missing; with `CI=true` a missing one is a failure.
     pub fn all() -> Vec<Sqlite> {
         let more = std::env::var("QUIRE_SQLITE").unwrap_or_default();
-        let wanted = ["oldest", "distribution", "newest"].into_iter().chain(more.split_whitespace());
-        let found = wanted.filter_map(|wanted| match Sqlite::get(wanted) {
+        let usual = ["oldest", "distribution", "newest", "newest-library"];
+        Sqlite::find(usual.into_iter().chain(more.split_whitespace()))
+    }
+
+    /// Those of them that replace the distribution's shared library, so that C programs can use them.
+    pub fn libraries() -> Vec<Sqlite> {
+        let more = std::env::var("QUIRE_SQLITE").unwrap_or_default();
+        let amalgamations = more.split_whitespace().filter(|wanted| wanted.starts_with('/'));
+        Sqlite::find(["oldest", "newest-library"].into_iter().chain(amalgamations))
+    }
+
+    fn find<'a>(wanted: impl Iterator<Item = &'a str>) -> Vec<Sqlite> {
+        let found = wanted.enumerate().filter_map(|(number, wanted)| match Sqlite::get(wanted, number) {
             Ok(sqlite) => {
                 println!("SQLite {} ({wanted})", sqlite.version);
                 Some(sqlite)
@@ -36,17 +50,18 @@ impl Sqlite {
         found.collect()
     }
 
-    /// One of them: `oldest`, `distribution`, `newest`, `newest-library`, or a version.
-    pub fn get(wanted: &str) -> anyhow::Result<Sqlite> {
+    /// `wanted` is `distribution`, or an argument of `tests/sqlite/fetch`.
+    fn get(wanted: &str, number: usize) -> anyhow::Result<Sqlite> {
         let (program, search_path) =
             if wanted == "distribution" { (Program::Python, None) } else { fetch(wanted)? };
-        let mut sqlite = Sqlite { version: String::new(), program, search_path };
+        let mut sqlite = Sqlite { version: String::new(), name: String::new(), program, search_path };
         let module = if program == Program::Apsw {
             "import apsw; apsw.Connection.enable_load_extension; print(apsw.sqlite_lib_version())"
         } else {
             "import sqlite3; sqlite3.Connection.enable_load_extension; print(sqlite3.sqlite_version)"
         };
         sqlite.version = output_of(sqlite.command().args(["-c", module]))?;
+        sqlite.name = format!("{number}-{}", sqlite.version);
         Ok(sqlite)
     }
 
@@ -59,7 +74,7 @@ impl Sqlite {
         self.command_for(Program::Python.path())
     }
 
-    /// A command that runs `program` with this SQLite. Only `oldest` and `newest-library` also apply to C programs.
+    /// A command that runs `program` with this SQLite. Only [`Sqlite::libraries`] also apply to C programs.
     pub fn command_for(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(program);
         if let Some((variable, search_path)) = &self.search_path {

@@ -116,7 +116,7 @@ fn run(executable: &Path, target: &Target, name: &str, arguments: &[&str]) -> St
             (Command::new(executable), uri(&directory.join(format!("{name}.db"))))
         }
         Target::Version(directory, sqlite) => {
-            (sqlite.command_for(executable), uri(&directory.join(format!("{name}-{}.db", sqlite.version))))
+            (sqlite.command_for(executable), uri(&directory.join(format!("{name}-{}.db", sqlite.name))))
         }
         Target::Supervised(directory) => {
             let mut command = Command::new(&programs().quire);
@@ -193,11 +193,8 @@ fn sqlite_test_programs_pass_as_on_plain_files() {
         assert!(found.contains("Summary: 0 errors out of"), "{found}");
     }
     // Pipelining relies on SQLite's locking order, so it also runs on the oldest and the newest version.
-    let versions = ["oldest", "newest-library"].into_iter().filter_map(|wanted| {
-        Sqlite::get(wanted).inspect_err(|why| skip(&format!("SQLite ({wanted}): {why}"))).ok()
-    });
-    for sqlite in versions {
-        let (version, target) = (sqlite.version.clone(), Target::Version(pipelined.clone(), sqlite));
+    for sqlite in Sqlite::libraries() {
+        let (version, target) = (&sqlite.version, Target::Version(pipelined.clone(), sqlite.clone()));
         for script in ["multiwrite01", "crash01"] {
             let path = test_programs.scripts.join(format!("{script}.test"));
             let arguments = ["--journalmode", "wal", "--repeat", repeat, path.to_str().unwrap()];
@@ -206,8 +203,10 @@ fn sqlite_test_programs_pass_as_on_plain_files() {
             let found = verdict(&printed, "Summary:");
             println!("{script}, pipelined on SQLite {version}: {found}");
             assert!(found.contains("Summary: 0 errors out of"), "{found}");
-            clusters[2]
-                .assert_identical(&format!("{script}-{version}"), &["SELECT count(*) FROM sqlite_schema"]);
+            clusters[2].assert_identical(
+                &format!("{script}-{}", sqlite.name),
+                &["SELECT count(*) FROM sqlite_schema"],
+            );
         }
     }
     for name in ["speed-main", "multiwrite01", "crash01"] {

@@ -47,7 +47,12 @@ fn compare_content(test: &TestCluster) {
             .collect();
         running.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     });
-    for name in &names {
+    assert_same_as_plain(test, &names);
+}
+
+/// Asserts that every node has the content of the plain files.
+fn assert_same_as_plain(test: &TestCluster, names: &[String]) {
+    for name in names {
         test.wait_applied(name);
         let expected = stock(&plain(test, name), ".dump").unwrap();
         for node in 1..=3 {
@@ -59,6 +64,44 @@ fn compare_content(test: &TestCluster) {
     if let Some(name) = names.last() {
         test.assert_identical(name, &[STATE]);
     }
+}
+
+/// After `ROLLBACK TO`, SQLite writes over the frames that the savepoint had spilled. It may order the two halves of those
+/// frames differently than where it extends the WAL, so a commit is tried both within them and beyond them.
+#[test]
+fn a_commit_after_a_large_rollback_to_survives_a_restart() {
+    let mut test = TestCluster::start(3, &[]);
+    let insert = |rows: u32| {
+        format!(
+            "INSERT INTO t(a, b) WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < {rows}) \
+             SELECT i, printf('%d %.*c', i, 1000, 'x') FROM c"
+        )
+    };
+    let mut names = Vec::new();
+    for (sqlite, node) in Sqlite::all().iter().zip((1..=3).cycle()) {
+        for rows_after in [1, 100, 1200] {
+            let name = format!("sqlite-{}-{rows_after}", sqlite.name);
+            let file = test.node(node).database(&name);
+            let mut pair = Pair {
+                quire: open(sqlite, Load::Vfs, &uri(&file)),
+                plain: open(sqlite, Load::Nothing, &plain(&test, &name).display().to_string()),
+                name: name.clone(),
+            };
+            pair.plain.sql("PRAGMA journal_mode = WAL").unwrap();
+            pair.both(SCHEMA).unwrap();
+            pair.both("PRAGMA cache_size = 10; PRAGMA cache_spill = 5; BEGIN IMMEDIATE").unwrap();
+            pair.both(&format!("{}; SAVEPOINT s; {}", insert(1), insert(1000))).unwrap();
+            let spilled = std::fs::metadata(format!("{}-wal", plain(&test, &name).display())).unwrap().len();
+            assert!(spilled > 900_000, "{name}: the WAL has only {spilled} bytes");
+            pair.both(&format!("ROLLBACK TO s; {}; COMMIT", insert(rows_after))).unwrap();
+            pair.quire.close();
+            pair.plain.close();
+            names.push(name);
+        }
+    }
+    (1..=3).for_each(|node| test.kill(node));
+    (1..=3).for_each(|node| test.start_node(node));
+    assert_same_as_plain(&test, &names);
 }
 
 #[test]
@@ -86,7 +129,7 @@ fn compare_conflicts(test: &TestCluster) {
 }
 
 fn run_conflicts(test: &TestCluster, node: u64, sqlite: &Sqlite, steps: u64, rng: &mut Rng) {
-    let names = ["a", "b"].map(|name| format!("{name}-{}", sqlite.version));
+    let names = ["a", "b"].map(|name| format!("{name}-{}", sqlite.name));
     let files = names.each_ref().map(|name| uri(&test.node(node).database(name)));
     let plain = names.each_ref().map(|name| plain(test, name).display().to_string());
     // The index of each connection's main database. The other database is attached.
@@ -141,7 +184,7 @@ fn compare(
     transactions: u64,
     rng: &mut Rng,
 ) -> String {
-    let name = format!("sqlite-{}-{page_size}", sqlite.version);
+    let name = format!("sqlite-{}-{page_size}", sqlite.name);
     let file = test.node(node).database(&name);
     let mut pair = Pair {
         quire: open(sqlite, Load::Vfs, &format!("{}&page_size={page_size}", uri(&file))),
