@@ -175,7 +175,7 @@ impl Raft {
     ) -> Result<Raft, StartError> {
         let applied = applied?;
         let core_config = core_config(&timing, config.participation.may_campaign)?;
-        recover::check_applied(&applied, &log)?;
+        recover::reconcile(&applied, &log).await?;
         machine.log_opened(Commands(log.reader()));
         let target = machine.clone();
         let (abandoned, recovered_at) = recover::abandoned(&config.dir, &log)?;

@@ -110,8 +110,9 @@ impl std::fmt::Debug for Recovery {
 }
 
 impl Recovery {
-    /// Opens the log of a stopped node as at startup (which truncates a torn tail), and plans the recovery. `dir` is
-    /// the Raft directory, and `applied` is the state machine's durable state.
+    /// Opens the log of a stopped node as at startup (which truncates a torn tail, and completes a snapshot's
+    /// installation), and plans the recovery. `dir` is the Raft directory, and `applied` is the state machine's durable
+    /// state.
     pub async fn open(
         dir: &Path,
         cluster_id: [u8; 16],
@@ -206,7 +207,7 @@ async fn plan(
     me: NodeId,
     applied: &AppliedState,
 ) -> Result<RecoveryPlan, RecoverError> {
-    check_applied(applied, &log)?;
+    reconcile(applied, &log).await?;
     let disk = |e: io::Error| StartError::Raft(e.to_string());
     let vote = log.read_vote().await.map_err(disk)?;
     let Some(last) = log.last() else {
@@ -284,8 +285,26 @@ impl RecoveryRecord {
     }
 }
 
+/// Checks the log against the state machine, and completes the installation of a snapshot that a crash has interrupted.
+/// Afterwards the state machine's position is in the log, or is its purge mark.
+///
+/// openraft purges such a log at startup only if its last position is lower than the snapshot's. But a shorter log may
+/// end with uncommitted entries of a later term, and a recovery appends to the log without openraft.
+pub(crate) async fn reconcile(applied: &AppliedState, log: &LogStore) -> Result<(), StartError> {
+    check_applied(applied, log)?;
+    let Some(snapshot) = applied.position.filter(|at| log.position_at(at.index) != Some(*at)) else {
+        return Ok(());
+    };
+    tracing::info!(%snapshot, last = ?log.last(), "completing the installation of a snapshot");
+    let failed = |e: io::Error| StartError::Raft(e.to_string());
+    let mut log = log.clone();
+    // The snapshot's last entry is committed, so entries that follow a different one at its index are not.
+    log.truncate_after(Some(log_id(snapshot))).await.map_err(failed)?;
+    log.purge(log_id(snapshot)).await.map_err(failed)
+}
+
 /// Checks that the state machine's position is consistent with the log.
-pub(crate) fn check_applied(applied: &AppliedState, log: &LogStore) -> Result<(), StartError> {
+fn check_applied(applied: &AppliedState, log: &LogStore) -> Result<(), StartError> {
     let (purged, last) = (log.purged(), log.last());
     let describe = |p: Option<LogPosition>| p.map_or("nothing".to_string(), |p| p.to_string());
     if purged.map(|p| p.index) > applied.position.map(|p| p.index) {
@@ -348,3 +367,6 @@ fn load(dir: &Path) -> Result<Vec<RecoveryRecord>, LogError> {
 fn store(dir: &Path, records: &[RecoveryRecord]) -> Result<(), LogError> {
     history::file::replace(dir, FILE_NAME, &recovered::encode(records))
 }
+
+#[cfg(test)]
+mod tests;
