@@ -16,6 +16,7 @@ import (
 	"database/sql/driver"
 	"errors"
 	"fmt"
+	"io"
 	"net/url"
 	"path/filepath"
 	"strings"
@@ -149,7 +150,8 @@ func (c *Conn) ExecContext(ctx context.Context, query string, args []driver.Name
 
 // QueryContext implements driver.QueryerContext.
 func (c *Conn) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
-	return c.rows(c.SQLiteConn.QueryContext(ctx, query, args))
+	found, err := c.SQLiteConn.QueryContext(ctx, query, args)
+	return c.rows(found, err, hasReturning(query))
 }
 
 // PrepareContext implements driver.ConnPrepareContext.
@@ -175,11 +177,11 @@ func (c *Conn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx
 	return &tx{c}, nil
 }
 
-func (c *Conn) rows(found driver.Rows, err error) (driver.Rows, error) {
+func (c *Conn) rows(found driver.Rows, err error, hasReturning bool) (driver.Rows, error) {
 	if err != nil {
 		return nil, c.explained(err)
 	}
-	return &rows{found.(*sqlite3.SQLiteRows), c}, nil
+	return &rows{SQLiteRows: found.(*sqlite3.SQLiteRows), conn: c, hasReturning: hasReturning}, nil
 }
 
 type tx struct{ conn *Conn }
@@ -213,19 +215,33 @@ func (s *stmt) ExecContext(ctx context.Context, args []driver.NamedValue) (drive
 }
 
 func (s *stmt) QueryContext(ctx context.Context, args []driver.NamedValue) (driver.Rows, error) {
-	return s.conn.rows(s.SQLiteStmt.QueryContext(ctx, args))
+	found, err := s.SQLiteStmt.QueryContext(ctx, args)
+	return s.conn.rows(found, err, s.hasReturning)
 }
 
 type rows struct {
 	*sqlite3.SQLiteRows
-	conn *Conn
+	conn         *Conn
+	hasReturning bool
+	// Whether the statement has returned a row, and may have more.
+	isRunning bool
 }
 
-// Close commits a statement with RETURNING whose rows weren't all read.
+// Close runs a statement with RETURNING to completion, which commits it.
 func (r *rows) Close() error {
-	return r.conn.explained(r.SQLiteRows.Close())
+	var err error
+	for r.hasReturning && r.isRunning {
+		err = r.Next(make([]driver.Value, len(r.Columns())))
+	}
+	closeErr := r.SQLiteRows.Close()
+	if err != nil && !errors.Is(err, io.EOF) {
+		return err
+	}
+	return r.conn.explained(closeErr)
 }
 
 func (r *rows) Next(row []driver.Value) error {
-	return r.conn.explained(r.SQLiteRows.Next(row))
+	err := r.SQLiteRows.Next(row)
+	r.isRunning = err == nil
+	return r.conn.explained(err)
 }

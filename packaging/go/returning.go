@@ -1,7 +1,7 @@
 package quire
 
-// Outside a transaction, INSERT … RETURNING commits after its last row, or else in sqlite3_reset. The Exec of go-sqlite3
-// stops at the first row, and ignores the result of the reset. So this driver reads all rows of such a statement.
+// Outside a transaction, INSERT … RETURNING commits after its last row, or else in sqlite3_reset, where a failure ends
+// the process. The Exec of go-sqlite3 and QueryRow stop at the first row. So this driver reads all rows of such a statement.
 
 import (
 	"context"

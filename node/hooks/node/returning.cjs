@@ -1,5 +1,5 @@
-// Outside a transaction, `INSERT … RETURNING` commits after its last row, or else in `sqlite3_reset`, whose error the drivers
-// ignore. So such a statement runs to completion before it returns its first row. For the hook, which needs the syntax of
+// Outside a transaction, `INSERT … RETURNING` commits after its last row, or else in `sqlite3_reset`, where a failure ends the
+// process. So such a statement runs to completion before it returns its first row. For the hook, which needs the syntax of
 // Node 12, and for the package quire-sqlite.
 // @ts-check
 "use strict";
@@ -15,8 +15,8 @@ function isReturning(sql) {
   return false;
 }
 
-/** The statements that write and return rows. */
-const returning = new WeakSet();
+/** For each statement that writes and returns rows, a query for the result of its `run`. */
+const returning = new WeakMap();
 
 /**
  * Reads all of an iterator at the first `next`.
@@ -39,10 +39,25 @@ function prefetching(rows) {
  * @param {any} prototype The prototype of statements.
  */
 exports.patchStatements = function patchStatements(prototype) {
-  const { all, get: originalGet, iterate: originalIterate } = prototype;
+  const { all, get: originalGet, iterate: originalIterate, run: originalRun } = prototype;
   /** @param {unknown[]} parameters */
   prototype.get = function get(...parameters) {
     return returning.has(this) ? all.apply(this, parameters)[0] : originalGet.apply(this, parameters);
+  };
+  /** @param {unknown[]} parameters */
+  prototype.run = function run(...parameters) {
+    // better-sqlite3 knows whether a statement really has rows.
+    if (!returning.has(this) || this.reader === false) return originalRun.apply(this, parameters);
+    all.apply(this, parameters);
+    const [changes, lastInsertRowid] = Object.values(originalGet.call(returning.get(this)));
+    return { changes: this.reader ? Number(changes) : changes, lastInsertRowid };
+  };
+  const setBigInts = prototype.safeIntegers ? "safeIntegers" : "setReadBigInts";
+  const originalSetBigInts = prototype[setBigInts];
+  /** @param {unknown[]} parameters */
+  prototype[setBigInts] = function (...parameters) {
+    if (returning.has(this)) originalSetBigInts.apply(returning.get(this), parameters);
+    return originalSetBigInts.apply(this, parameters);
   };
   if (!originalIterate) return; // node:sqlite before 22.13
   /** @param {unknown[]} parameters */
@@ -61,7 +76,9 @@ exports.patchPrepare = function patchPrepare(connection) {
   /** @param {unknown[]} parameters */
   connection.prepare = function prepare(...parameters) {
     const statement = original.apply(this, parameters);
-    if (isReturning(parameters[0])) returning.add(statement);
+    if (isReturning(parameters[0])) {
+      returning.set(statement, original.call(this, "SELECT changes(), last_insert_rowid()", ...parameters.slice(1)));
+    }
     return statement;
   };
 };

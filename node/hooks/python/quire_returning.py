@@ -1,7 +1,7 @@
 """Runs `INSERT … RETURNING` to completion before it returns its first row.
 
-Outside a transaction, such a statement commits after its last row, or else in `sqlite3_reset`, whose error the module
-`sqlite3` ignores. For the hook, which needs the syntax of Python 3.7, and for the package quire-sqlite.
+Outside a transaction, such a statement commits after its last row, or else in `sqlite3_reset`, where a failure ends
+the process. For the hook, which needs the syntax of Python 3.7, and for the package quire-sqlite.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 # frozen_string_literal: true
 
-# Outside a transaction, `INSERT … RETURNING` commits after its last row, or else in `sqlite3_reset`, whose error the
-# gem sqlite3 ignores. So such a statement runs to completion before it returns its first row. For the hook, which needs
+# Outside a transaction, `INSERT … RETURNING` commits after its last row, or else in `sqlite3_reset`, where a failure
+# ends the process. So such a statement runs to completion before it returns its first row. For the hook, which needs
 # the syntax of Ruby 2.7, and for the gem quire-sqlite.
 module QuireReturning
   # Quoted text, a comment, or in group 1 a reserved word that no query has. It never backtracks.

@@ -51,6 +51,9 @@ func main() {
 		if _, err = prepared.Exec(rows[0]); err != nil {
 			_, err = db.Exec(insert, rows[0])
 		}
+		if err != nil {
+			err = db.QueryRow(insert, rows[0]).Scan(new(int))
+		}
 		check(err)
 		return
 	}

@@ -18,6 +18,12 @@ for (const write of [(size) => insert.get(size), iterate]) {
   assert.throws(() => write(1500000), /full/);
 }
 assert.throws(() => insert.run(1500000), /full/);
+const result = insert.run(1);
+assert.deepStrictEqual({ ...result }, { changes: 2, lastInsertRowid: db.prepare("SELECT max(rowid) AS id FROM t").get().id });
+const big = db.prepare("INSERT INTO t VALUES (1) RETURNING a");
+(big.safeIntegers ?? big.setReadBigInts).call(big, true);
+assert.strictEqual(big.run().lastInsertRowid, BigInt(result.lastInsertRowid + 1));
+assert.equal(db.prepare("INSERT INTO t VALUES ('returning')").run().changes, 1);
 assert.equal(db.prepare("DELETE FROM t WHERE 0 RETURNING a").get(), undefined);
 
 // A query is read row by row, whatever words it has.

@@ -1,6 +1,7 @@
 //! The app's connection (`sqlite3*`) that calls the VFS, and the statements that it is running.
 
 use super::ffi::{Api, Statements};
+use super::stack;
 use super::write_intent::{Fingerprint, always_writes, begins_with};
 use std::ffi::{CStr, c_int, c_void};
 use std::marker::PhantomData;
@@ -65,7 +66,7 @@ impl Caller<'_> {
         if unsafe { (self.functions?.get_autocommit)(self.handle) } != 0 {
             return None;
         }
-        self.running(usize::MAX).next().filter(Running::is_read_only)?.fingerprint()
+        self.running(usize::MAX).next().filter(Statement::is_read_only)?.fingerprint()
     }
 
     /// The fingerprint of a running statement that writes, among the `limit` newest statements.
@@ -105,14 +106,34 @@ impl Caller<'_> {
             .any(|statement| statement.is_read_only() && statement.fingerprint().is_some())
     }
 
-    /// Whether a write with a `RETURNING` clause is running outside a transaction. If the app doesn't step it to
-    /// completion, `sqlite3_reset` or `sqlite3_finalize` commits it.
-    pub(super) fn is_autocommitting_rows(&self) -> bool {
-        const KEYWORD: &[u8] = b"returning";
-        let has_keyword = |sql: &[u8]| sql.windows(KEYWORD.len()).any(|it| it.eq_ignore_ascii_case(KEYWORD));
+    /// Whether the app may miss an error of the commit that is under way, although it has seen the write succeed. Outside
+    /// a transaction, a statement with `RETURNING` commits after its rows, and a blob handle when it is closed.
+    pub(super) fn may_ignore_commit_error(&self) -> bool {
+        let Some(functions) = self.functions else { return false };
         // SAFETY: the connection is valid, as `new` requires.
-        self.functions.is_some_and(|functions| unsafe { (functions.get_autocommit)(self.handle) } != 0)
-            && self.running(usize::MAX).any(|it| !it.is_read_only() && it.text().is_some_and(has_keyword))
+        if unsafe { (functions.get_autocommit)(self.handle) } == 0 {
+            return false;
+        }
+        // `PRAGMA incremental_vacuum` also returns rows before its commit, but changes no data.
+        let Some(write) = self.running(usize::MAX).find(|it| !it.is_read_only() && !it.is_pragma()) else {
+            return false;
+        };
+        if write.returns_rows() && drops_errors_after_rows() {
+            return true;
+        }
+        // Most drivers ignore the results of `sqlite3_reset`, `sqlite3_finalize` and `sqlite3_blob_close`.
+        !stack::is_in_step(&functions.scratch)
+    }
+
+    /// Whether a pragma is running.
+    pub(super) fn is_running_pragma(&self) -> bool {
+        self.running(usize::MAX).any(|it| it.is_pragma())
+    }
+
+    /// Whether SQLite is preparing a statement, and runs none. A statement gets its text once it is prepared.
+    pub(super) fn is_only_preparing(&self) -> bool {
+        self.statements().next().is_some_and(|newest| newest.text().is_none())
+            && self.running(usize::MAX).next().is_none()
     }
 
     /// Makes all running statements fail at their next step.
@@ -123,31 +144,52 @@ impl Caller<'_> {
         }
     }
 
-    /// The running statements among the connection's `limit` most recently prepared statements.
-    fn running(&self, limit: usize) -> impl Iterator<Item = Running<'_>> {
+    /// The connection's statements, the most recently prepared first.
+    fn statements(&self) -> impl Iterator<Item = Statement<'_>> {
         let mut statement = null_mut();
-        let all = std::iter::from_fn(move || {
+        std::iter::from_fn(move || {
             let functions = self.functions.as_ref()?;
             // SAFETY: the connection is valid, as `new` requires, and locked by this thread (`sqlite3_step`). Its
             // statements stay valid while it is locked.
             statement = unsafe { (functions.next_stmt)(self.handle, statement) };
-            (!statement.is_null()).then_some(Running { statement, functions })
-        });
-        // SAFETY: as above.
-        all.take(limit).filter(|it| unsafe { (it.functions.stmt_busy)(it.statement) } != 0)
+            (!statement.is_null()).then_some(Statement { statement, functions })
+        })
+    }
+
+    /// The running statements among the connection's `limit` most recently prepared statements.
+    fn running(&self, limit: usize) -> impl Iterator<Item = Statement<'_>> {
+        // SAFETY: the statement is valid for as long as its `Caller`.
+        self.statements().take(limit).filter(|it| unsafe { (it.functions.stmt_busy)(it.statement) } != 0)
     }
 }
 
+/// Whether this process is PHP or Perl, whose drivers can drop the error of a step that follows a row: PDO's `fetchAll`
+/// returns the rows before it, and DBD::SQLite steps ahead.
+fn drops_errors_after_rows() -> bool {
+    // SAFETY: the name is a C string, and the address isn't used.
+    let has_symbol = |name: &CStr| !unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) }.is_null();
+    has_symbol(c"zend_execute") || has_symbol(c"perl_run")
+}
+
 /// A statement of the calling connection.
-struct Running<'a> {
+struct Statement<'a> {
     statement: *mut c_void,
     functions: &'a Statements,
 }
 
-impl<'a> Running<'a> {
+impl<'a> Statement<'a> {
     fn is_read_only(&self) -> bool {
         // SAFETY: the statement is valid for as long as its `Caller`.
         unsafe { (self.functions.stmt_readonly)(self.statement) != 0 }
+    }
+
+    fn returns_rows(&self) -> bool {
+        // SAFETY: the statement is valid for as long as its `Caller`.
+        unsafe { (self.functions.column_count)(self.statement) > 0 }
+    }
+
+    fn is_pragma(&self) -> bool {
+        self.text().is_some_and(|sql| begins_with(sql, &["pragma"]))
     }
 
     /// `None` for SQLite's internal statements, which have no text.

@@ -158,11 +158,27 @@ pub struct Statements {
     pub sql: unsafe extern "C" fn(*mut c_void) -> *const c_char,
     pub stmt_busy: unsafe extern "C" fn(*mut c_void) -> c_int,
     pub stmt_readonly: unsafe extern "C" fn(*mut c_void) -> c_int,
+    pub column_count: unsafe extern "C" fn(*mut c_void) -> c_int,
     pub interrupt: unsafe extern "C" fn(*mut c_void),
     /// `None` before SQLite 3.39.
     pub db_name: Option<DbName>,
+    pub scratch: Scratch,
 }
 
+/// The functions that run SQL on a connection of Quire's own.
+#[derive(Clone, Copy)]
+pub struct Scratch {
+    pub open_v2: Open,
+    pub create_function: CreateFunction,
+    pub exec: Exec,
+    pub close: unsafe extern "C" fn(*mut c_void) -> c_int,
+}
+
+/// `sqlite3_open_v2`.
+pub type Open = unsafe extern "C" fn(*const c_char, *mut *mut c_void, c_int, *const c_char) -> c_int;
+/// `sqlite3_exec`; the third argument is a callback or null.
+pub type Exec =
+    unsafe extern "C" fn(*mut c_void, *const c_char, *const c_void, *mut c_void, *mut *mut c_char) -> c_int;
 /// `sqlite3_db_name`.
 pub type DbName = unsafe extern "C" fn(*mut c_void, c_int) -> *const c_char;
 
@@ -175,7 +191,7 @@ pub const MIN_SQLITE: c_int = 3_031_000;
 pub struct ApiRoutines([*const c_void; 265]);
 
 /// The index of each function in [`ApiRoutines`].
-pub const ROUTINES: [(&str, usize); 16] = [
+pub const ROUTINES: [(&str, usize); 20] = [
     ("libversion_number", 67),
     ("mprintf", 69),
     ("vfs_find", 141),
@@ -192,6 +208,10 @@ pub const ROUTINES: [(&str, usize); 16] = [
     ("stmt_readonly", 185),
     ("interruptx", 64),
     ("db_name", 264),
+    ("open_v2", 135),
+    ("exec", 55),
+    ("close", 16),
+    ("column_count", 22),
 ];
 
 /// `void(*)(sqlite3_context*, int, sqlite3_value**)`
@@ -299,11 +319,23 @@ impl Api {
                         *const c_void,
                         unsafe extern "C" fn(*mut c_void) -> c_int,
                     >(routine(13)),
+                    column_count: std::mem::transmute::<
+                        *const c_void,
+                        unsafe extern "C" fn(*mut c_void) -> c_int,
+                    >(routine(19)),
                     interrupt: std::mem::transmute::<*const c_void, unsafe extern "C" fn(*mut c_void)>(
                         routine(14),
                     ),
                     db_name: (version >= 3_039_000)
                         .then(|| std::mem::transmute::<*const c_void, DbName>(routine(15))),
+                    scratch: Scratch {
+                        open_v2: std::mem::transmute::<*const c_void, Open>(routine(16)),
+                        create_function: SqlFunctions::from_host(table).create_function,
+                        exec: std::mem::transmute::<*const c_void, Exec>(routine(17)),
+                        close: std::mem::transmute::<*const c_void, unsafe extern "C" fn(*mut c_void) -> c_int>(
+                            routine(18),
+                        ),
+                    },
                 }),
             })
         }

@@ -127,7 +127,7 @@ unsafe fn caller<'a>(file: *mut sqlite3_file, connection: &Connection) -> Caller
     }
 }
 
-/// Runs a step of a commit. Reports a failure that `sqlite3_reset` may return, as most drivers ignore its result.
+/// Runs a step of a commit, and ends the process if the app can't be relied on to see a failure.
 ///
 /// # Safety
 /// `file` must be one of ours and open, and SQLite must be calling it.
@@ -140,9 +140,10 @@ unsafe fn committing(
         with_connection(file, |c| {
             let caller = caller(file, c);
             let code = step(c, &caller);
-            if code != SQLITE_OK && caller.is_autocommitting_rows() {
-                report::alert(&format!(
-                    "a statement with RETURNING failed to commit, and the app's driver may not report that: {}",
+            if code != SQLITE_OK && caller.may_ignore_commit_error() {
+                report::exit(&format!(
+                    "{}. Outside a transaction, the app's driver may drop the error of a statement with RETURNING, or \
+                     of a blob handle. To get that error, use BEGIN and COMMIT",
                     c.error()
                 ));
             }

@@ -14,6 +14,8 @@
 //! | `backpressure` | when a writer waits for a checkpoint, so that the WAL can restart |
 //! | `busy_timeout` | how long a writer waits at the gate, by its busy timeout |
 //! | `caller` | the calling SQLite connection, and the statement that it runs |
+//! | `stack` | whether that connection is in `sqlite3_step` |
+//! | [`checkpoints`] | which of an app's checkpoints the node runs |
 //! | `write_intent` | predicts which transactions will write |
 //! | `pages` | a transaction's pages, read back from the WAL piece by piece |
 //! | `private_wal`, `snapshot` | a pipelined connection's private WAL, and its snapshots of the shared files |
@@ -41,6 +43,7 @@ mod private_wal;
 pub mod reads;
 pub mod report;
 mod snapshot;
+mod stack;
 pub mod vfs;
 mod write_intent;
 mod writers;

@@ -2,9 +2,9 @@
 //!
 //! With `QUIRE_VFS_LOG=stderr` or `QUIRE_VFS_LOG=FILE` in the app's environment, each error is logged there as one
 //! line. `SELECT quire_error()`, on a connection that has loaded the extension, returns the latest error. Without
-//! the variable, only an error that the app may never see goes to stderr (`alert`).
+//! the variable, only the reason for which the process is ended goes to stderr (`exit`).
 //!
-//! Nothing in this module may block or kill the app: a line that can't be written at once is dropped. So there is no
+//! Logging may not block or kill the app: a line that can't be written at once is dropped. So there is no
 //! lock, which a `fork(2)` might leave locked in the child; lines are short enough for one `write(2)`, which is atomic;
 //! a process writes at most `MAX_LINES_PER_WINDOW` per `RATE_LIMIT_WINDOW`; a file that reaches `MAX_FILE_BYTES` is
 //! renamed to `FILE.1`.
@@ -30,10 +30,12 @@ const MAX_LINE_BYTES: usize = 4096;
 const MAX_LINES_PER_WINDOW: u64 = 100;
 const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(10);
 const MAX_FILE_BYTES: u64 = 16 << 20;
+/// The exit status for an I/O error (`sysexits.h`).
+const EX_IOERR: i32 = 74;
 
 #[derive(Debug)]
 enum Target {
-    /// Only alerts are logged, to stderr.
+    /// Only the reason for an exit is logged, to stderr.
     Default,
     Disabled,
     Stderr,
@@ -80,21 +82,27 @@ pub fn log(message: &str) {
     if let Ok(mut newest) = LAST_MESSAGE.try_lock() {
         message.clone_into(&mut newest);
     }
-    if !matches!(target, Target::Default | Target::Disabled) {
-        append(target, message);
+    if !matches!(target, Target::Default | Target::Disabled)
+        && let Some(suppressed) = RATE_LIMITER.admit(now())
+    {
+        append(target, message, suppressed);
     }
 }
 
-/// Logs an error that the app may never see, unless the variable is set to an empty value.
-pub(super) fn alert(message: &str) {
-    if let Some(target) = TARGET.get() {
-        append(target, message);
-    }
+/// Ends the process at once, because it would take a failed commit for a success. No handler of the app runs.
+pub(super) fn exit(reason: &str) -> ! {
+    let message = format!("ending this process, which would take a failed commit for a success: {reason}");
+    append(TARGET.get().unwrap_or(&Target::Default), &message, 0);
+    // SAFETY: `_exit` has no preconditions.
+    unsafe { libc::_exit(EX_IOERR) }
 }
 
-fn append(target: &Target, message: &str) {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let Some(suppressed) = RATE_LIMITER.admit(now) else { return };
+fn now() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
+fn append(target: &Target, message: &str, suppressed: u64) {
+    let now = now();
     let pid = std::process::id();
     let mut text = String::new();
     if suppressed > 0 {

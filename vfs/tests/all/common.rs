@@ -10,7 +10,7 @@ use quire_vfs::format::wal_index::{self, HeapIndex, IndexHeader, WalIndex};
 use quire_vfs::format::{FrameNo, PageNo, PageSize, database};
 use quire_vfs::gate::{DatabaseInfo, Gate};
 use quire_vfs::holder::{Holder, IndexLock};
-use quire_vfs::shim::ffi::{Api, Statements, sqlite3_vfs};
+use quire_vfs::shim::ffi::{Api, Exec, Function, Open, Scratch, Statements, sqlite3_vfs};
 use quire_vfs::shim::vfs::{self, OpenRequest};
 use rusqlite::{Connection, ffi};
 use std::collections::BTreeMap;
@@ -22,6 +22,20 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+
+// rusqlite's bindings omit this function.
+unsafe extern "C" {
+    fn sqlite3_create_function(
+        db: *mut c_void,
+        name: *const c_char,
+        arguments: c_int,
+        encoding: c_int,
+        data: *mut c_void,
+        call: Option<Function>,
+        step: Option<Function>,
+        finish: Option<unsafe extern "C" fn(*mut c_void)>,
+    ) -> c_int;
+}
 
 /// The bundled SQLite's functions, as the daemon would take them.
 pub(crate) fn api() -> Api {
@@ -61,11 +75,20 @@ pub(crate) fn api() -> Api {
                 stmt_readonly: std::mem::transmute::<TheirInt<ffi::sqlite3_stmt>, OurInt>(
                     ffi::sqlite3_stmt_readonly,
                 ),
+                column_count: std::mem::transmute::<TheirInt<ffi::sqlite3_stmt>, OurInt>(
+                    ffi::sqlite3_column_count,
+                ),
                 interrupt: std::mem::transmute::<
                     unsafe extern "C" fn(*mut ffi::sqlite3),
                     unsafe extern "C" fn(*mut c_void),
                 >(ffi::sqlite3_interrupt),
                 db_name: None,
+                scratch: Scratch {
+                    open_v2: std::mem::transmute::<*const (), Open>(ffi::sqlite3_open_v2 as *const ()),
+                    create_function: sqlite3_create_function,
+                    exec: std::mem::transmute::<*const (), Exec>(ffi::sqlite3_exec as *const ()),
+                    close: std::mem::transmute::<TheirInt<ffi::sqlite3>, OurInt>(ffi::sqlite3_close),
+                },
             }
         }),
     }

@@ -163,9 +163,10 @@ fn a_failed_commit_of_a_statement_with_returning_is_raised() {
     }
 }
 
-/// An app that loads the extension by itself has neither a hook nor a log.
+/// An app that loads the extension by itself has neither a hook nor a log. It gets the error of a statement that it runs to
+/// completion, and is ended if its driver would ignore the error.
 #[test]
-fn a_failed_commit_that_the_driver_may_ignore_is_logged_by_default() {
+fn a_failed_commit_is_raised_or_ends_the_app() {
     if !Program::Python.is_available() {
         return;
     }
@@ -176,20 +177,70 @@ loader.enable_load_extension(True)
 loader.load_extension(sys.argv[1])
 db = sqlite3.connect(sys.argv[2], uri=True, isolation_level=None, timeout=60)
 db.execute('CREATE TABLE IF NOT EXISTS t(a)')
-try:
-    db.execute('INSERT INTO t VALUES (zeroblob(1500000))')
-except sqlite3.OperationalError:
-    db.execute('INSERT INTO t VALUES (zeroblob(1500000)) RETURNING 1')
+insert = 'INSERT INTO t VALUES (zeroblob(1500000)), (1) RETURNING 1'
+for write in lambda: db.execute(insert).fetchall(), lambda: db.executescript(f'BEGIN; {insert}; COMMIT'):
+    try:
+        write()
+    except sqlite3.OperationalError as error:
+        print(error, flush=True)
+exec(sys.argv[3])
+print('confirmed')
 ";
+    let unseen = [
+        "db.execute(insert).fetchone()",
+        "cursor = db.execute(insert); db.execute('INSERT INTO t VALUES (2)'); cursor.close()",
+    ];
     let test = TestCluster::start(1, &["--max-transaction-mib 1"]);
-    for pipeline in ["off", "on"] {
+    for (pipeline, write) in ["off", "on"].into_iter().flat_map(|it| unseen.map(|write| (it, write))) {
         let mut app = Command::new(Program::Python.path());
         app.args(["-c", script]).arg(&programs().extension).env_remove("QUIRE_VFS_LOG");
         let database = format!("{}&pipeline={pipeline}", uri(&test.node(1).database("app")));
-        let logged = String::from_utf8(app.arg(database).output().unwrap().stderr).unwrap();
-        assert_eq!(logged.lines().count(), 1, "{logged}");
-        assert!(
-            logged.contains("RETURNING failed to commit") && logged.contains("--max-transaction-mib"),
+        let output = app.args([&database, write]).output().unwrap();
+        let logged = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(
+            String::from_utf8(output.stdout).unwrap(),
+            "database or disk is full\n".repeat(2),
+            "{logged}"
+        );
+        assert_eq!((output.status.code(), logged.lines().count()), (Some(74), 1), "{logged}");
+        assert!(logged.contains("RETURNING") && logged.contains("--max-transaction-mib"), "{logged}");
+    }
+    assert_eq!(stock(&test.node(1).database("app"), "SELECT count(*) FROM t").unwrap(), "0");
+}
+
+/// These drivers step a statement to its failed commit, and still return its rows. They report the errors of other writes.
+#[test]
+fn a_failed_commit_after_rows_ends_php_and_perl() {
+    let php = "$db = new PDO('sqlite:app.db');
+        $db->setAttribute(PDO::ATTR_ERRMODE, PDO::ERRMODE_EXCEPTION);
+        $db->exec('CREATE TABLE IF NOT EXISTS t(a)');
+        $insert = 'INSERT INTO t VALUES (zeroblob(1500000))';
+        try { $db->exec($insert); } catch (PDOException $error) { echo 'raised'; }
+        $db->query($insert . ' RETURNING 1')->fetchAll();
+        echo ', confirmed';";
+    let perl = "use DBI; $| = 1;
+        my $db = DBI->connect('dbi:SQLite:app.db', '', '', { RaiseError => 1, PrintError => 0 });
+        $db->do('CREATE TABLE IF NOT EXISTS t(a)');
+        my $insert = 'INSERT INTO t VALUES (zeroblob(1500000))';
+        eval { $db->do($insert); 1 } or print 'raised';
+        my $statement = $db->prepare($insert . ' RETURNING 1');
+        $statement->execute;
+        $statement->fetchrow_array;
+        print ', confirmed';";
+    let machine = Machine::new();
+    for (runtime, needed, flag, script) in
+        [("php", "--rc=PDO", "-r", php), ("perl", "-MDBD::SQLite", "-e", perl)]
+    {
+        if let Err(why) = require(runtime, needed) {
+            skip(&why.to_string());
+            continue;
+        }
+        let run = ["run", "--db", "app.db", "--max-transaction-mib", "1", "--", runtime, flag, script];
+        let output = machine.quire(&machine.app_dir("app"), &run).output().unwrap();
+        let logged = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(
+            (&*String::from_utf8_lossy(&output.stdout), output.status.code()),
+            ("raised", Some(74)),
             "{logged}"
         );
     }
