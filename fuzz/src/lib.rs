@@ -2,7 +2,6 @@
 //!
 //! A harness that needs private items is in the `fuzzing` module of their crate, which exists only with `--cfg fuzzing`.
 
-pub mod capture_model;
 pub mod node_files;
 pub mod peer_proto;
 pub mod request_options;

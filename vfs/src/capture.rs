@@ -1,8 +1,8 @@
 //! Recognises a transaction in what SQLite writes to the WAL. Sans-io: for each write, it returns what to do
 //! with it.
 //!
-//! SQLite's `walWriteOneFrame` writes each frame in two halves: until version 3.54 its 24-byte header and then its
-//! page, since 3.55 the page and then the header. Beyond the plain sequence, `sqlite3WalFrames` may
+//! SQLite's `walWriteOneFrame` writes each frame in two halves, its 24-byte header and its page. Either may come first:
+//! the order depends on the version, and in some versions on the frame. Beyond the plain sequence, `sqlite3WalFrames` may
 //!
 //! - write frames before the commit (cache spill), none of which ends a transaction;
 //! - overwrite the page of a frame that this transaction wrote before (a page spilled twice);
@@ -19,18 +19,28 @@
 //!
 //! **Is the page already written when the commit frame's header arrives?** The transaction must be read back as soon as
 //! both halves are written: after the second half, SQLite may publish the transaction without calling the VFS again.
-//! The answer depends on the previous write:
+//! The page is written only if the previous write was to this frame's page. That write may also have belonged to an
+//! earlier frame at this offset, which `ROLLBACK TO` has discarded since. The first of these rules that applies decides:
 //!
-//! - It wasn't this frame's page: the page is not written yet.
-//! - It was this frame's page, and the frame had no header yet: the page is written, as only a frame that has a header
-//!   is overwritten in place.
-//! - It was this frame's page, and the frame had a header: both orders are possible. The page may be the new one, or a
-//!   stale one that was overwritten in place before `ROLLBACK TO` went back to the frame. A SQLite library always
-//!   writes in the same order, so the order of the first frame settles this case. A transaction that mixes both orders
-//!   is refused.
+//! | what is known | the page is |
+//! |---|---|
+//! | the transaction had no such earlier frame | written |
+//! | the header names page 1, which is never spilled | written if it begins like a database |
+//! | the header has a checksum | written if it matches |
+//! | SQLite will rewrite checksums from this frame or an earlier one | complete at SQLite's next write |
+//! | the frame has had more headers than pages | still to come |
+//!
+//! The counts come last, as a supervisor can't tell a repeated write from a restarted call.
+//!
+//! If no rule applies, nothing can tell, and the transaction is refused. That takes a SQLite that commits frames without ever
+//! writing their checksums, and a rollback of several pages after which a single one is dirty.
 
-use crate::format::wal::{self, FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, Salts};
-use crate::format::{FrameNo, PageNo, PageSize};
+#[cfg(any(test, fuzzing))]
+pub mod model;
+
+use crate::format::wal::{self, ByteOrder, Checksum, FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, Salts};
+use crate::format::wal_index::IndexHeader;
+use crate::format::{FrameNo, PageNo, PageSize, database};
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -94,8 +104,10 @@ pub enum CaptureError {
         /// The first missing frame.
         missing: FrameNo,
     },
-    /// The write order is ambiguous, so the commit frame's page may be missing.
-    #[error("frame {0} ends a transaction that wrote pages both before and after their headers")]
+    /// Nothing shows whether the commit frame's page is written.
+    #[error(
+        "can't tell whether SQLite has written the page of frame {0}, which ends the transaction; upgrade SQLite"
+    )]
     Order(FrameNo),
     /// A WAL header that is corrupt or has the wrong page size.
     #[error("the WAL header is corrupt, or its page size is not {0}")]
@@ -109,39 +121,51 @@ enum State {
     Complete,
 }
 
+/// What a frame's header says.
+#[derive(Debug)]
+struct Frame {
+    page: PageNo,
+    checksum: Checksum,
+}
+
 /// Tracks the writes to the WAL from the grant of the write lock until its release.
 #[derive(Debug)]
 pub struct Capture {
     page_size: PageSize,
     salts: Salts,
+    byte_order: ByteOrder,
     /// The first frame that this transaction may write.
     first: FrameNo,
-    frames: BTreeMap<FrameNo, PageNo>,
+    /// The checksum that the first frame continues.
+    first_checksum: Checksum,
+    /// The frames up to the last header that was written.
+    frames: BTreeMap<FrameNo, Frame>,
     hashes: BTreeMap<FrameNo, u64>,
+    /// For each frame, the writes of its page less those of its header, unless that is 0. Between two frames, this
+    /// counts the overwrites in place.
+    unpaired_pages: BTreeMap<FrameNo, i64>,
     /// The frame whose page the last write stored; `None` if the last write wasn't a page.
     last_page_frame: Option<FrameNo>,
-    /// Whether any frame header was written before its page.
-    header_first: bool,
-    /// Whether the page of any new frame was written before its header.
-    page_first: bool,
+    last_page: Vec<u8>,
     /// The offset of the first frame whose header still lacks its checksum.
     first_without_checksum: Option<u64>,
     state: State,
 }
 
 impl Capture {
-    /// Starts capturing a transaction that follows frame `max_frame`, in the WAL generation with these `salts`.
-    pub fn new(page_size: PageSize, max_frame: FrameNo, salts: Salts) -> Capture {
-        let first = FrameNo(max_frame.0 + 1);
+    /// Starts capturing a transaction that follows the state that `base` publishes.
+    pub fn new(page_size: PageSize, base: &IndexHeader) -> Capture {
         Capture {
             page_size,
-            salts,
-            first,
+            salts: base.salts,
+            byte_order: base.order,
+            first: FrameNo(base.max_frame.0 + 1),
+            first_checksum: base.frame_checksum,
             frames: BTreeMap::new(),
             hashes: BTreeMap::new(),
+            unpaired_pages: BTreeMap::new(),
             last_page_frame: None,
-            header_first: false,
-            page_first: false,
+            last_page: Vec::new(),
             first_without_checksum: None,
             state: State::Writing,
         }
@@ -150,6 +174,12 @@ impl Capture {
     /// Whether nothing has been written yet.
     pub fn is_empty(&self) -> bool {
         self.frames.is_empty() && self.last_page_frame.is_none() && self.state == State::Writing
+    }
+
+    /// Whether `published` has the commit frame, although its header is still held back.
+    pub fn is_bypassed_by(&self, published: &IndexHeader) -> bool {
+        let State::Held { frame, .. } = self.state else { return false };
+        (published.salts, published.max_frame) == (self.salts, frame)
     }
 
     /// Records a write, and returns what to do with it.
@@ -176,18 +206,24 @@ impl Capture {
         match (from_first % frame_size, len) {
             (0, FRAME_HEADER_SIZE) => {
                 let Some(&header) = data.first_chunk() else { return Err(shape) };
-                if FrameHeader::decode_unchecked(&header).page.0 == 0 || self.state != State::Writing {
-                    return Err(shape); // Only its page may follow a held header.
+                match self.state {
+                    _ if FrameHeader::decode_unchecked(&header).page.0 == 0 => Err(shape),
+                    State::Writing => self.frame_header(frame, header, last_page_frame == Some(frame)),
+                    // SQLite rewrites checksums, so it has written all of the commit frame.
+                    State::Held { frame: last, header } if frame < last => {
+                        self.complete(last, &header).map(Action::Commit)
+                    }
+                    _ => Err(shape),
                 }
-                self.frame_header(frame, header, last_page_frame == Some(frame))
             }
             (at, len) if at == FRAME_HEADER_SIZE as u64 && len == self.page_size.bytes() => {
                 self.last_page_frame = Some(frame);
+                data.clone_into(&mut self.last_page);
                 self.hashes.insert(frame, xxh3_64(data));
-                match &self.state {
-                    State::Held { frame: held, header } if *held == frame => {
-                        let db_size = FrameHeader::decode_unchecked(header).commit_size;
-                        self.complete(frame, db_size).map(Action::Commit)
+                self.count_unpaired(frame, 1);
+                match self.state {
+                    State::Held { frame: last, header } if frame == last => {
+                        self.complete(last, &header).map(Action::Commit)
                     }
                     State::Writing if frame <= self.next() => Ok(Action::Forward),
                     _ => Err(shape),
@@ -218,6 +254,13 @@ impl Capture {
         self.frames.last_key_value().map_or(self.first, |(last, _)| FrameNo(last.0.saturating_add(1)))
     }
 
+    fn count_unpaired(&mut self, frame: FrameNo, pages: i64) {
+        let count = self.unpaired_pages.remove(&frame).unwrap_or(0) + pages;
+        if count != 0 {
+            self.unpaired_pages.insert(frame, count);
+        }
+    }
+
     /// Records a frame header. `follows_page` is true if the previous write was this frame's page.
     fn frame_header(
         &mut self,
@@ -226,31 +269,54 @@ impl Capture {
         follows_page: bool,
     ) -> Result<Action, CaptureError> {
         let fields = FrameHeader::decode_unchecked(&header);
-        let is_new = self.frames.insert(frame, fields.page).is_none();
-        self.header_first |= !follows_page;
-        self.page_first |= follows_page && is_new;
+        let is_reused = frame < self.next();
+        if is_reused {
+            self.frames.split_off(&frame); // `ROLLBACK TO` has discarded these.
+        }
+        self.frames.insert(frame, Frame { page: fields.page, checksum: FrameHeader::checksum(&header) });
+        self.count_unpaired(frame, -1);
         if fields.commit_size == 0 {
             return Ok(Action::Forward);
         }
-        let has_page = match (self.header_first, self.page_first) {
-            _ if !follows_page || is_new => follows_page,
-            (false, true) => true,
-            (true, false) => false,
-            _ => return Err(CaptureError::Order(frame)),
-        };
+        let is_complete = follows_page && (!is_reused || self.is_last_page_of(frame, &header)?);
         self.state = State::Held { frame, header };
-        if has_page {
-            self.complete(frame, fields.commit_size).map(Action::HoldAndCommit)
-        } else {
-            Ok(Action::Hold)
+        if is_complete { self.complete(frame, &header).map(Action::HoldAndCommit) } else { Ok(Action::Hold) }
+    }
+
+    /// Whether the page that was just written belongs to this commit header, and not to a frame that was discarded. If
+    /// this is false, SQLite writes again before it publishes the transaction.
+    fn is_last_page_of(
+        &self,
+        frame: FrameNo,
+        header: &[u8; FRAME_HEADER_SIZE],
+    ) -> Result<bool, CaptureError> {
+        let fields = FrameHeader::decode_unchecked(header);
+        if fields.page == PageNo(1) {
+            return Ok(self.last_page.starts_with(database::MAGIC));
         }
+        if !FrameHeader::lacks_checksum(header) {
+            let previous = self.frames.range(..frame).next_back();
+            let previous = previous.map_or(self.first_checksum, |(_, frame)| frame.checksum);
+            let (expected, _) = fields.encode(&self.last_page, self.salts, previous, self.byte_order);
+            return Ok(expected == *header);
+        }
+        // SQLite omits checksums once it has overwritten a frame, and rewrites them from the lowest such frame on. If no
+        // other frame was overwritten, this one was.
+        let lowest_overwritten = self.unpaired_pages.iter().find(|(_, count)| **count > 0);
+        if lowest_overwritten.is_none_or(|(lowest, _)| *lowest <= frame) {
+            return Ok(false);
+        }
+        if self.unpaired_pages.get(&frame).is_some_and(|count| *count < 0) {
+            return Ok(false);
+        }
+        Err(CaptureError::Order(frame))
     }
 
     fn wal_header(&mut self, data: &[u8]) -> Result<Action, CaptureError> {
         match wal::WalHeader::decode(data) {
-            Ok((header, _)) if header.page_size == self.page_size => {
-                self.salts = header.salts;
-                self.first = FrameNo(1);
+            Ok((header, checksum)) if header.page_size == self.page_size => {
+                (self.salts, self.byte_order) = (header.salts, header.order);
+                (self.first, self.first_checksum) = (FrameNo(1), checksum);
                 self.frames.clear();
                 self.hashes.clear();
                 self.state = State::Writing;
@@ -260,11 +326,12 @@ impl Capture {
         }
     }
 
-    /// Collects the last frame of each page, for the transaction that ends at frame `last`.
-    fn complete(&mut self, last: FrameNo, db_size: u32) -> Result<Commit, CaptureError> {
+    /// Collects the last frame of each page, for the transaction that ends at frame `last` with this header.
+    fn complete(&mut self, last: FrameNo, header: &[u8; FRAME_HEADER_SIZE]) -> Result<Commit, CaptureError> {
+        let db_size = FrameHeader::decode_unchecked(header).commit_size;
         let mut expected = self.first;
         let mut pages = BTreeMap::new();
-        for (&frame, &page) in self.frames.range(..=last) {
+        for (&frame, &Frame { page, .. }) in &self.frames {
             if frame != expected {
                 return Err(CaptureError::Gap { last, missing: expected });
             }
@@ -293,7 +360,9 @@ mod tests {
     const SIZE: usize = 512;
 
     fn capture(max_frame: u32) -> Capture {
-        Capture::new(PageSize::new(SIZE as u32).unwrap(), FrameNo(max_frame), Salts([1; 8]))
+        let base =
+            IndexHeader { max_frame: FrameNo(max_frame), salts: Salts([1; 8]), ..IndexHeader::empty() };
+        Capture::new(PageSize::new(SIZE as u32).unwrap(), &base)
     }
 
     fn header(page: u32, commit: u32) -> [u8; FRAME_HEADER_SIZE] {
@@ -397,33 +466,44 @@ mod tests {
         }
     }
 
-    /// In both orders, the last two writes are the page of an existing frame and then its commit header.
+    /// The last two writes are the page of an existing frame and then its commit header, whichever half comes first.
     #[test]
-    fn a_commit_frame_written_again_is_read_back_only_with_its_new_page() {
-        for order in ORDERS {
+    fn a_checksum_tells_whether_the_page_of_a_reused_frame_is_written() {
+        let fields = FrameHeader { page: PageNo(7), commit_size: 9 };
+        for (page, is_written) in [([0; SIZE], true), ([1; SIZE], false)] {
             let mut c = capture(0);
-            frame(&mut c, order, 1, 5, 0);
-            frame(&mut c, order, 2, 6, 0);
-            // Overwritten in place, then `ROLLBACK TO` a point before it.
-            assert_eq!(write_page(&mut c, 2), Ok(Action::Forward));
-            assert_eq!(pages(order, frame(&mut c, order, 2, 7, 9)), [(5, 1), (7, 2)]);
-            assert!(c.take_held().is_some());
+            frame(&mut c, HeaderFirst, 1, 5, 0);
+            assert_eq!(write_page(&mut c, 1), Ok(Action::Forward));
+            let (header, _) = fields.encode(&page, Salts([1; 8]), Checksum::default(), ByteOrder::NATIVE);
+            let action = c.write(offset(1), &header).unwrap();
+            assert_eq!(matches!(action, Action::HoldAndCommit(_)), is_written, "{action:?}");
         }
     }
 
     #[test]
-    fn orders_may_be_mixed_unless_ambiguous() {
-        for orders in [[HeaderFirst, PageFirst], [PageFirst, HeaderFirst]] {
-            let mut c = capture(0);
-            frame(&mut c, orders[0], 1, 5, 0);
-            assert_eq!(pages(orders[1], frame(&mut c, orders[1], 2, 6, 9)), [(5, 1), (6, 2)]);
+    fn a_commit_without_a_checksum_is_complete_when_checksums_are_rewritten() {
+        let mut c = capture(0);
+        frame(&mut c, HeaderFirst, 1, 5, 0);
+        frame(&mut c, HeaderFirst, 2, 6, 0);
+        assert_eq!(write_page(&mut c, 1), Ok(Action::Forward));
+        assert_eq!(frame(&mut c, PageFirst, 2, 7, 9), Action::Hold);
+        let published = IndexHeader { max_frame: FrameNo(2), salts: Salts([1; 8]), ..IndexHeader::empty() };
+        assert!(c.is_bypassed_by(&published));
+        assert_eq!(pages(HeaderFirst, c.write(offset(1), &header(5, 0)).unwrap()), [(5, 1), (7, 2)]);
+        assert_eq!(c.take_held(), Some((offset(2), header(7, 9))));
+        assert!(!c.is_bypassed_by(&published));
+    }
 
+    #[test]
+    fn a_commit_is_refused_only_if_nothing_tells_whether_its_page_is_written() {
+        for (page, expected) in [(1, Ok(Action::Hold)), (7, Err(CaptureError::Order(FrameNo(1))))] {
             let mut c = capture(0);
-            frame(&mut c, orders[0], 1, 5, 0);
-            frame(&mut c, orders[1], 2, 6, 0);
-            assert_eq!(write_page(&mut c, 2), Ok(Action::Forward));
-            assert_eq!(c.write(offset(2), &header(6, 9)), Err(CaptureError::Order(FrameNo(2))));
-            assert_eq!(c.take_held(), None);
+            frame(&mut c, HeaderFirst, 1, 5, 0);
+            frame(&mut c, HeaderFirst, 2, 6, 0);
+            for overwritten in [2, 1] {
+                assert_eq!(write_page(&mut c, overwritten), Ok(Action::Forward));
+            }
+            assert_eq!(c.write(offset(1), &header(page, 9)), expected);
         }
     }
 

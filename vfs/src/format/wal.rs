@@ -188,6 +188,11 @@ impl FrameHeader {
         (out, sum)
     }
 
+    /// The checksum that a header ends with.
+    pub fn checksum(bytes: &[u8; FRAME_HEADER_SIZE]) -> Checksum {
+        Checksum::read(bytes, 16)
+    }
+
     /// Whether SQLite has written this header without its salts and checksum, to fill them in at the commit.
     pub fn lacks_checksum(bytes: &[u8; FRAME_HEADER_SIZE]) -> bool {
         be32(bytes, 0) != 0 && bytes[8..16] == [0; 8]

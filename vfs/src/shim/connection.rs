@@ -16,7 +16,7 @@ use super::write_intent::{Fingerprint, predictor};
 use super::writers::{ReservationGuard, WriteGuard};
 use crate::capture::{Action, Capture};
 use crate::fault;
-use crate::format::wal_index::{self, Region};
+use crate::format::wal_index::{self, IndexHeader, Region};
 use crate::gate::proto::{NodeStatus, ReadGoal, Refusal, RefusalCode};
 use crate::gate::{Gate, Grant};
 use crate::guard::{self, Guarded};
@@ -145,6 +145,17 @@ struct Writer {
     /// Whether the snapshot was stale when the grant came. SQLite then returns BUSY_SNAPSHOT, and may retry.
     stale: bool,
     pace: Pace,
+}
+
+impl Writer {
+    /// Called when SQLite releases WRITE. If it has published a commit that wasn't captured, `COMMIT` must not return.
+    fn exit_if_bypassed(&self, published: &IndexHeader, database: &str) {
+        if self.capture.is_bypassed_by(published) {
+            report::exit(&format!(
+                "this SQLite has committed to {database} in a way that Quire can't replicate"
+            ));
+        }
+    }
 }
 
 impl Connection {
@@ -687,7 +698,7 @@ impl Connection {
         // The node completes an interrupted WAL restart when a writer dies, but the node may have been down then.
         let header = wal_index::finish_restart(region0, header);
         let page_size = self.gate.info().page_size;
-        let capture = Capture::new(page_size, header.max_frame, header.salts);
+        let capture = Capture::new(page_size, &header);
         let stale = wal_index::raw_header(region0) != self.snapshot;
         if let Some(fingerprint) = self.fingerprint.filter(|_| stale) {
             self.gate.release(grant, false);
@@ -795,6 +806,9 @@ impl Connection {
     fn release(&mut self) {
         fault::point("release.published");
         if let Some(writer) = self.writer.take() {
+            if let Some(published) = self.region0.and_then(wal_index::read_header) {
+                writer.exit_if_bypassed(&published, &self.gate.info().name);
+            }
             // With an open cursor, SQLite keeps its read lock, and now reads the state after its own commit.
             if let Some(region0) = self.region0.filter(|_| !writer.capture.is_empty()) {
                 self.snapshot = wal_index::raw_header(region0);

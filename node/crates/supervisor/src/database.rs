@@ -40,6 +40,7 @@ use nix::libc::{self, EAGAIN, EIO, ENOSPC};
 use quire_node_util::files::beside;
 use quire_node_util::lock::{lock, try_lock};
 use quire_vfs::capture::Action;
+use quire_vfs::format::wal::FRAME_HEADER_SIZE;
 use quire_vfs::format::wal_index::{self, REGION_SIZE, Region};
 use quire_vfs::holder::used_by_others;
 use quire_vfs::shim::connection::{Connection, Verdict};
@@ -562,7 +563,12 @@ impl SupervisedDb {
         }
         let mut data = vec![0; len];
         notification.read(from, &mut data)?;
-        let progress = match state.last_write.take().filter(|last| last.range == range && last.data == data) {
+        // SQLite may really write a page twice in a row. If the program does that write, the capture can see it again.
+        let is_restart = |last: &WalWrite| {
+            let is_own_page = last.progress == Ok(SyscallReply::Continue) && len != FRAME_HEADER_SIZE;
+            last.range == range && last.data == data && !is_own_page
+        };
+        let progress = match state.last_write.take().filter(is_restart) {
             Some(restarted) => restarted.progress,
             None => match state.wal.classify(&mut state.connection, at, &data) {
                 Ok(None) => Ok(SyscallReply::Continue),

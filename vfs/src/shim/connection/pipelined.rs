@@ -410,8 +410,7 @@ impl Connection {
         };
         let frames = self.wal_state().map(|wal| wal.length);
         let pipelined = self.pipelined.as_mut().ok_or(SQLITE_IOERR_SHMLOCK)?;
-        let IndexHeader { max_frame, salts, .. } = pipelined.private.header();
-        let capture = Capture::new(self.gate.info().page_size, max_frame, salts);
+        let capture = Capture::new(self.gate.info().page_size, &pipelined.private.header());
         (pipelined.has_written, self.frames_before_write) = (true, frames);
         self.writer = Some(Writer { grant, _writing: writing, capture, stale: false, pace: Pace::default() });
         Ok(())
@@ -460,7 +459,8 @@ impl Connection {
 
     fn end_write(&mut self, caller: &Caller<'_>) {
         let (Some(writer), Some(pipelined)) = (self.writer.take(), &mut self.pipelined) else { return };
-        let last_frame = pipelined.private.header().max_frame;
+        let published = pipelined.private.header();
+        writer.exit_if_bypassed(&published, &self.gate.info().name);
         let Some(read) = &mut pipelined.read else { return };
         // Without a snapshot, the commit itself has reported any failure.
         let has_snapshot = read.snapshot.is_some();
@@ -468,7 +468,7 @@ impl Connection {
             self.release_unchanged(writer, caller);
         } else if !std::mem::take(&mut read.has_ended_turn) {
             self.gate.release(writer.grant, false);
-        } else if read.commit_frame != Some(last_frame) {
+        } else if read.commit_frame != Some(published.max_frame) {
             // SQLite has failed after the commit, and rolled its cache back.
             (read.tip, read.header, pipelined.cached) = (None, None, None);
         }
