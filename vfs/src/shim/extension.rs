@@ -9,7 +9,7 @@
 
 use super::ffi::*;
 use super::file::guard;
-use super::{report, vfs};
+use super::{interrupts, report, vfs};
 use std::ffi::{CString, c_char, c_int, c_void};
 use std::sync::OnceLock;
 
@@ -70,7 +70,10 @@ unsafe fn load(db: *mut c_void, error: *mut *mut c_char, table: *const ApiRoutin
             Ok(()) => {
                 report::begin();
                 // SAFETY: the connection and the table are SQLite's.
-                unsafe { add_functions(db, table) };
+                unsafe {
+                    interrupts::install(&api);
+                    add_functions(db, table);
+                }
                 SQLITE_OK_LOAD_PERMANENTLY
             }
             Err(why) => {

@@ -22,6 +22,7 @@
 //! | `writers` | keeps a handle from writing to two replicated databases at once |
 //! | [`report`] | error messages, for apps whose driver hides SQLite's error log |
 //! | [`host`] | safe access to a file of the host's VFS |
+//! | [`interrupts`] | repeats system calls that a signal has interrupted under a supervisor |
 //! | [`plain`] | the WAL of a connection whose SQLite is in another process |
 //! | [`extension`] | the entry points of the loadable extension |
 
@@ -35,6 +36,7 @@ pub mod ffi;
 pub mod file;
 mod historical;
 pub mod host;
+pub mod interrupts;
 mod ordinary_open;
 mod pages;
 pub mod plain;

@@ -19,7 +19,7 @@ use std::process::Command;
 /// Environment variable with the socket's descriptor number, followed by the `Extras` to enable.
 pub const VARIABLE: &str = "QUIRE_SUPERVISOR";
 /// Environment variable that marks a program with a supervisor.
-pub const SUPERVISED: &str = "QUIRE_SUPERVISED";
+pub const SUPERVISED: &str = quire_vfs::shim::interrupts::SUPERVISED;
 const RENAMES: &str = "+renames";
 const HANDLERS: &str = "+handlers";
 

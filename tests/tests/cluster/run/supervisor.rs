@@ -236,15 +236,18 @@ fn programs_with_a_sqlite_of_their_own_write_under_signals() {
     test.assert_identical("app", &["SELECT count(*) FROM log", "SELECT min(n), max(n) FROM state"]);
 }
 
+/// Flags of Python. Isolated, it loads no hook.
+const WITHOUT_EXTENSION: &str = "-I";
+const WITH_EXTENSION: &str = "-B";
+
 /// Books orders under `--dir` and a fast timer, and returns how many failed. The app checks that the database has exactly
 /// the orders whose `COMMIT` succeeded.
-fn book_orders(handling: &str, kernel: &str) -> u64 {
+fn book_orders(python_flag: &str, handling: &str, kernel: &str) -> u64 {
     let count = if quire_tests::is_long("QUIRE_SIGNALS") { "100000" } else { "1000" };
     let machine = Machine::new();
     machine.app_dir("app/data");
-    // Isolated, Python doesn't load the extension, which would take over once the app reopens its database.
     let mut app = Command::new("/usr/bin/python3");
-    app.arg("-I")
+    app.arg(python_flag)
         .arg(APPS.source("python/ledger.py"))
         .args(["data/app.db", count, handling])
         .env(kernel, "1");
@@ -255,22 +258,27 @@ fn book_orders(handling: &str, kernel: &str) -> u64 {
 
 #[test]
 fn a_ledger_is_exact_under_signals_that_interrupt_calls() {
-    book_orders("interrupt", "QUIRE_NEW_KERNEL");
+    book_orders(WITHOUT_EXTENSION, "interrupt", "QUIRE_NEW_KERNEL");
 }
 
 #[test]
 fn a_ledger_is_exact_under_signals_that_interrupt_calls_on_an_old_kernel() {
-    book_orders("interrupt", "QUIRE_OLD_KERNEL");
+    book_orders(WITHOUT_EXTENSION, "interrupt", "QUIRE_OLD_KERNEL");
+}
+
+#[test]
+fn a_ledger_is_complete_under_signals_that_interrupt_calls_if_the_extension_is_loaded() {
+    assert_eq!(book_orders(WITH_EXTENSION, "interrupt", "QUIRE_NEW_KERNEL"), 0);
 }
 
 #[test]
 fn a_ledger_is_complete_under_signals_that_restart_calls() {
-    assert_eq!(book_orders("restart", "QUIRE_NEW_KERNEL"), 0);
+    assert_eq!(book_orders(WITHOUT_EXTENSION, "restart", "QUIRE_NEW_KERNEL"), 0);
 }
 
 #[test]
 fn a_ledger_is_complete_under_signals_that_restart_calls_on_an_old_kernel() {
-    assert_eq!(book_orders("restart", "QUIRE_OLD_KERNEL"), 0);
+    assert_eq!(book_orders(WITHOUT_EXTENSION, "restart", "QUIRE_OLD_KERNEL"), 0);
 }
 
 /// Regression: a program waited for a checkpoint by retrying its read lock. Signals shorten SQLite's sleeps, so it ran
