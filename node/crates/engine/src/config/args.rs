@@ -115,8 +115,8 @@ pub struct NodeArgs {
     /// Checkpoint a database when its WAL has this size [default: 16].
     #[arg(long, env = "QUIRE_CHECKPOINT_MIB", value_name = "MIB")]
     pub checkpoint_mib: Option<u64>,
-    /// Checkpoint a database that has had no write for this many seconds, and one that has doubled in size,
-    /// so that its file is current; 0 turns both off [default: 5].
+    /// Checkpoint a database whose file has lacked a commit for this many seconds, and one that has doubled
+    /// in size; 0 turns both off [default: 3].
     #[arg(long, env = "QUIRE_CHECKPOINT_IDLE_S", value_name = "S")]
     pub checkpoint_idle_s: Option<u64>,
     /// Bounds on waiting entries, in MiB: those of all databases, and of one whose app is stopped. For tests.

@@ -307,7 +307,7 @@ impl Config {
                 checkpoint_idle: Some(within(
                     0..=3600,
                     "--checkpoint-idle-s",
-                    args.checkpoint_idle_s.unwrap_or(5),
+                    args.checkpoint_idle_s.unwrap_or(3),
                 )?)
                 .filter(|seconds| *seconds > 0)
                 .map(Duration::from_secs),

@@ -90,7 +90,7 @@ pub struct Context {
 pub struct Settings {
     /// The WAL size, in bytes of pages, that triggers a checkpoint.
     pub(crate) checkpoint_bytes: u64,
-    /// How long after its last commit a database is checkpointed. `None` disables these idle checkpoints.
+    /// How long a database's file may lack a commit before it is checkpointed. `None` disables these checkpoints.
     pub(crate) checkpoint_idle: Option<Duration>,
     /// The limit on queued entries, in bytes. It applies to all databases together, and separately to each database
     /// with a stalled app.

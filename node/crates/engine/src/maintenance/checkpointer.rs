@@ -1,6 +1,7 @@
-//! Checkpoints databases. A database is due if its WAL is long, if its changes hold back the manifest, or if it is
-//! idle. All changed databases are checkpointed periodically, and whenever a restart would have to replay much of the
-//! log. After each round, this module stores the manifest, and purges the log up to the manifest's position.
+//! Checkpoints databases. A database is due if its WAL is long, if its changes hold back the manifest, or if its file
+//! has lacked a commit for some seconds. All changed databases are checkpointed periodically, and whenever a restart would
+//! have to replay much of the log. After each round, this module stores the manifest, and purges the log up to the
+//! manifest's position.
 //!
 //! A blocked checkpoint is retried after a delay, or after a shorter backoff on request: the attempt itself may cause
 //! the next request. A failed checkpoint isn't retried before its delay ends, as causes such as a full disk persist.
@@ -22,8 +23,8 @@ use tracing::{error, info, warn};
 const CHECKPOINT_ALL_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the node checks the size of its log, and checks for readers that prevent checkpoints.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of idle databases that are checkpointed per poll, which bounds their share of the disk.
-const MAX_IDLE_PER_POLL: usize = 8;
+/// A poll begins no further checkpoint of a stale file after this time, which bounds their share of the disk.
+const REFRESH_BUDGET: Duration = Duration::from_millis(200);
 /// If a restart would have to read more log than this, in bytes, all changed databases are checkpointed at
 /// once.
 const MAX_REPLAY_BYTES: u64 = 256 << 20;
@@ -58,6 +59,41 @@ pub enum CheckpointError {
 /// Checkpoints a database if necessary. Returns false if the checkpoint was blocked.
 pub fn checkpoint(database: &Arc<Database>) -> Result<bool, DbError> {
     database.checkpoint().inspect_err(|error| warn!(database = database.name, "checkpoint: {error}"))
+}
+
+/// The checkpoints before the manifest is stored again.
+enum Round {
+    All(Vec<Arc<Database>>),
+    /// Those that [`REFRESH_BUDGET`] allows, the oldest file first.
+    Stale(Vec<Arc<Database>>),
+}
+
+impl Round {
+    fn of_stale(databases: Vec<Arc<Database>>) -> Option<Round> {
+        let mut stale: Vec<_> =
+            databases.into_iter().filter_map(|it| Some((it.stale_since()?, it))).collect();
+        stale.sort_by_key(|(since, _)| *since);
+        (!stale.is_empty()).then(|| Round::Stale(stale.into_iter().map(|(_, database)| database).collect()))
+    }
+
+    /// Returns the result of each attempt. Blocks.
+    fn run(self) -> Vec<(DbId, Result<bool, DbError>)> {
+        let began = clock::now();
+        match self {
+            Round::All(databases) => databases.iter().map(|it| (it.id, checkpoint(it))).collect(),
+            Round::Stale(databases) => databases
+                .iter()
+                .take_while(|_| clock::now() < began + REFRESH_BUDGET)
+                .map(|it| {
+                    (
+                        it.id,
+                        it.refresh_file()
+                            .inspect_err(|error| warn!(database = it.name, "checkpoint: {error}")),
+                    )
+                })
+                .collect(),
+        }
+    }
 }
 
 /// The databases that need a checkpoint.
@@ -131,13 +167,13 @@ pub async fn run(node: Arc<Node>, requests: mpsc::UnboundedReceiver<DbId>) {
     let mut poll = tokio::time::interval(POLL_INTERVAL);
     let mut manifest_error = None;
     loop {
-        let databases = tokio::select! {
+        let round = tokio::select! {
             ids = due.next() => match ids {
                 // A dropped database is skipped, but the round still stores the manifest without it.
-                Some(ids) => ids.into_iter().filter_map(|id| node.registry().get(id)).collect(),
+                Some(ids) => Round::All(ids.into_iter().filter_map(|id| node.registry().get(id)).collect()),
                 None => return,
             },
-            _ = all.tick() => node.registry().open_databases(),
+            _ = all.tick() => Round::All(node.registry().open_databases()),
             _ = poll.tick() => {
                 for database in node.registry().open_databases() {
                     database.watch_readers(|index| node.raft().bytes_after(index));
@@ -145,25 +181,19 @@ pub async fn run(node: Arc<Node>, requests: mpsc::UnboundedReceiver<DbId>) {
                     database.watch_recovery(node.dispatched_index());
                 }
                 let durable = node.machine().durable_position().map_or(0, |position| position.index);
-                let mut due = node.registry().open_databases();
-                if node.raft().bytes_after(durable) <= MAX_REPLAY_BYTES {
-                    due = due
-                        .into_iter()
-                        .filter(|database| database.needs_idle_checkpoint())
-                        .take(MAX_IDLE_PER_POLL)
-                        .collect();
-                }
-                if due.is_empty() {
+                let databases = node.registry().open_databases();
+                if node.raft().bytes_after(durable) > MAX_REPLAY_BYTES && !databases.is_empty() {
+                    Round::All(databases)
+                } else if let Some(round) = Round::of_stale(databases) {
+                    round
+                } else {
                     continue;
                 }
-                due
             }
         };
         let task_node = node.clone();
         let work = node.context().on_thread(move || {
-            let tried: Vec<_> =
-                databases.iter().map(|database| (database.id, checkpoint(database))).collect();
-            (tried, task_node.machine().store_manifest().err().map(|error| error.to_string()))
+            (round.run(), task_node.machine().store_manifest().err().map(|error| error.to_string()))
         });
         match work.await {
             Ok((tried, error)) => {

@@ -22,7 +22,10 @@
 //! and a single commit after the snapshot prevents that. The log is purged up to the durable entry, so unsynced pages
 //! would be lost in a power cut.
 //!
-//! Under steady load, such a checkpoint never reaches the end of the WAL, so the WAL can't restart. A WAL far beyond
+//! A file with skipped pages is no valid database by itself. So the checkpoints that apps request, and the periodic ones
+//! that keep a copy of the file recent, end with a short one during which nothing is published (`checkpoint_completely`).
+//!
+//! Under steady load, a concurrent checkpoint never reaches the end of the WAL, so the WAL can't restart. A WAL far beyond
 //! the limit therefore gets a second, short checkpoint on the worker, while nothing is published (`checkpoint_all`). A
 //! continuous writer would still prevent the restart, as it takes its read mark before that checkpoint ends, so the VFS
 //! makes the writer wait briefly (`Connection::await_checkpoint`). If that fails, backpressure stops all writers until
@@ -72,6 +75,24 @@ impl Database {
     /// Runs a checkpoint concurrently with commits. Returns `Ok(false)` if it is blocked; the caller may retry later.
     pub(crate) fn checkpoint(self: &Arc<Self>) -> Result<bool, DbError> {
         self.checkpoint_with_feed_timeout(CHECKPOINT_TIMEOUT)
+    }
+
+    /// Runs a checkpoint after which the file is a valid database with all earlier commits. Commits wait only while those
+    /// are copied that came during a first, concurrent checkpoint. Returns `Ok(false)` if it is blocked.
+    pub(crate) fn checkpoint_completely(self: &Arc<Self>) -> Result<bool, DbError> {
+        if !self.checkpoint()? {
+            return Ok(false);
+        }
+        if !self.log_requirement().needs_later_entries || self.is_dropped() {
+            return Ok(true);
+        }
+        let Some(PausedRead { reader, checkpointing, resume_worker }) = self.pause(false)? else {
+            return Ok(false);
+        };
+        let Some(checkpoint) = Checkpoint::begin(self)? else { return Ok(false) };
+        let done = checkpoint.run(Some(reader), SHORT_FEED_TIMEOUT);
+        drop((checkpointing, resume_worker));
+        done
     }
 
     /// Runs a checkpoint, and retries while readers or other checkpoints prevent it, until the deadline. Blocks.
@@ -202,11 +223,16 @@ impl Database {
         }
     }
 
-    /// Whether the database is idle and has commits that no checkpoint has copied. Call it periodically; it returns
-    /// true once per idle period.
-    pub(crate) fn needs_idle_checkpoint(&self) -> bool {
+    /// If the file is due for [`Database::refresh_file`]: since when it may lack commits. Call it periodically.
+    pub(crate) fn stale_since(&self) -> Option<Instant> {
         let State { applied, growth, .. } = &mut *self.state();
-        growth.poll_idle(applied.last(), applied.durable().position.index, clock::now())
+        growth.poll_stale(applied.last() > applied.durable().position.index, clock::now())
+    }
+
+    /// Runs the periodic checkpoint that keeps a copy of the file recent.
+    pub(crate) fn refresh_file(self: &Arc<Self>) -> Result<bool, DbError> {
+        self.state().growth.begin_refresh();
+        self.checkpoint_completely()
     }
 
     /// Looks for a long read that holds much of the WAL or the log, for the status and a warning. `log_bytes_after`

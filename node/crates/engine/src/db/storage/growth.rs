@@ -61,7 +61,7 @@ pub struct LongRead {
 pub(crate) struct WalGrowth {
     page_size: PageSize,
     checkpoint_bytes: u64,
-    idle_timeout: Option<Duration>,
+    max_file_age: Option<Duration>,
     is_checkpoint_requested: bool,
     /// WAL frames saved by merging since the last checkpoint. They count towards the checkpoint threshold, as the log
     /// keeps their pages until the next checkpoint.
@@ -75,8 +75,8 @@ pub(crate) struct WalGrowth {
     long_read: Option<LongRead>,
     /// Bytes of the WAL when a reader was last reported.
     reported_bytes: u64,
-    /// The index of the database's last entry, and when a poll first saw that index.
-    idle: Option<(u64, Instant)>,
+    /// When the first commit after the last periodic checkpoint was seen.
+    stale_since: Option<Instant>,
     /// Whether the WAL was unchanged for `SHRINK_IDLE_TIMEOUT` when it was last observed.
     is_idle: bool,
 }
@@ -85,12 +85,12 @@ impl WalGrowth {
     pub(crate) fn new(
         page_size: PageSize,
         checkpoint_bytes: u64,
-        idle_timeout: Option<Duration>,
+        max_file_age: Option<Duration>,
     ) -> WalGrowth {
         WalGrowth {
             page_size,
             checkpoint_bytes,
-            idle_timeout,
+            max_file_age,
             is_checkpoint_requested: false,
             merged_frames: 0,
             last_full_checkpoint: None,
@@ -98,7 +98,7 @@ impl WalGrowth {
             old_snapshot: None,
             long_read: None,
             reported_bytes: 0,
-            idle: None,
+            stale_since: None,
             is_idle: false,
         }
     }
@@ -130,6 +130,9 @@ impl WalGrowth {
         is_checkpointing: impl FnOnce() -> bool,
     ) -> Option<CheckpointKind> {
         let lacking = u64::from(header.max_frame.0.saturating_sub(backfilled.0));
+        if lacking > 0 {
+            self.stale_since.get_or_insert(now);
+        }
         let (length, limit) = (self.bytes(header.max_frame.0.into()), wal_limit(self.checkpoint_bytes));
         let is_nearly_copied = lacking > 0 && self.bytes(lacking) < self.checkpoint_bytes;
         let needs_full = length >= limit && is_nearly_copied && self.is_full_checkpoint_due(header, now);
@@ -138,7 +141,7 @@ impl WalGrowth {
             return Some(CheckpointKind::Full);
         }
         // The database has doubled, as after an import. Programs that read only the file might find it empty.
-        let has_doubled = self.idle_timeout.is_some() && lacking > 0 && header.pages / 2 >= file_pages.max(1);
+        let has_doubled = self.max_file_age.is_some() && lacking > 0 && header.pages / 2 >= file_pages.max(1);
         let is_behind = has_doubled || self.bytes(lacking + self.merged_frames) >= self.checkpoint_bytes;
         let unchanged = unchanged_for(&mut self.last_change, *header, now);
         let has_waiting_writers = lacking > 0
@@ -162,12 +165,16 @@ impl WalGrowth {
         frames * u64::from(self.page_size.get())
     }
 
-    /// Whether the database file, at entry `durable`, lacks commits, and no commit has followed `last` within the idle
-    /// timeout. Returns true once per timeout.
-    pub(crate) fn poll_idle(&mut self, last: u64, durable: u64, now: Instant) -> bool {
-        let Some(timeout) = self.idle_timeout.filter(|_| last > durable) else { return false };
-        let unchanged = unchanged_for(&mut self.idle, last, now);
-        self.idle.take_if(|_| unchanged >= timeout).is_some()
+    /// If a periodic checkpoint is due: since when the file may lack commits. Other checkpoints don't postpone it while
+    /// commits continue, as they skip the pages that those change.
+    pub(crate) fn poll_stale(&mut self, lacks_commits: bool, now: Instant) -> Option<Instant> {
+        self.stale_since = lacks_commits.then(|| self.stale_since.unwrap_or(now));
+        let max_age = self.max_file_age?;
+        self.stale_since.filter(|since| now.saturating_duration_since(*since) >= max_age)
+    }
+
+    pub(crate) fn begin_refresh(&mut self) {
+        self.stale_since = None;
     }
 
     /// Records whether the WAL is idle. Call it periodically.
@@ -303,6 +310,21 @@ mod tests {
         policy.growth.begin_checkpoint();
         policy.now += BACKPRESSURE_COMPLETION_TIMEOUT;
         assert_eq!([(); 2].map(|()| policy.poll(overlong + 1, 1)), [Some(Full), None]);
+    }
+
+    #[test]
+    fn further_commits_do_not_postpone_the_periodic_checkpoint() {
+        let (mut policy, second) = (Policy::new(), Duration::from_secs(1));
+        policy.growth.max_file_age = Some(3 * second);
+        let began = policy.now;
+        for (frames, expected) in [(1, None), (2, None), (3, Some(began))] {
+            policy.poll(frames, frames);
+            policy.now += second;
+            assert_eq!(policy.growth.poll_stale(true, policy.now), expected);
+        }
+        policy.growth.begin_refresh();
+        assert_eq!(policy.growth.poll_stale(true, policy.now), None);
+        assert_eq!(policy.growth.poll_stale(false, policy.now + 9 * second), None);
     }
 
     #[test]
