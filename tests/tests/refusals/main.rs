@@ -131,29 +131,8 @@ fn operations_that_would_break_replication_are_refused() {
     ] {
         assert_eq!(host.sql(&format!("PRAGMA {pragma}")).unwrap(), [response], "{pragma}");
     }
-    // An app's checkpoint reports busy, and the app continues.
-    host.sql("PRAGMA busy_timeout = 0").unwrap();
-    for mode in ["", "(PASSIVE)", "(FULL)", "(RESTART)", "(TRUNCATE)"] {
-        let rows = host.sql(&format!("PRAGMA wal_checkpoint{mode}")).unwrap();
-        assert!(rows.len() == 1 && rows[0].starts_with("1|"), "wal_checkpoint{mode}: {rows:?}");
-        host.sql("INSERT INTO t VALUES (2)").unwrap();
-    }
     host.sql("PRAGMA wal_autocheckpoint = 1; INSERT INTO t VALUES (3); INSERT INTO t VALUES (4)").unwrap();
-    // As in plain SQLite in WAL mode: the first page already exists, so changing `auto_vacuum` needs a VACUUM.
-    let steps = [
-        "PRAGMA auto_vacuum = FULL; CREATE TABLE early(a)",
-        "PRAGMA auto_vacuum",
-        "PRAGMA auto_vacuum = FULL; VACUUM",
-        "PRAGMA auto_vacuum",
-    ];
-    let plain =
-        stock(&test.dir.path().join("plain.db"), &format!("PRAGMA journal_mode = WAL; {}", steps.join("; ")));
-    assert_eq!(plain.as_deref(), Ok("wal\n0\n1"));
-    let mut vacuumed = Host::open(Program::Cli, &test.node(1).database("vacuumed"));
-    let responses: Vec<_> = steps.iter().flat_map(|step| vacuumed.sql(step).unwrap()).collect();
-    assert_eq!(responses, ["0", "1"]);
-    vacuumed.close();
-    // The page size can't be changed.
+    // As in plain SQLite in WAL mode, the page size can't be changed.
     host.sql("PRAGMA page_size = 8192; VACUUM").unwrap();
     assert_eq!(host.sql("PRAGMA page_size").unwrap(), ["4096"]);
 
@@ -178,7 +157,7 @@ fn operations_that_would_break_replication_are_refused() {
             assert!(file.exists());
         }
     }
-    assert_eq!(host.sql("SELECT count(*) FROM t").unwrap(), ["8"]);
+    assert_eq!(host.sql("SELECT count(*) FROM t").unwrap(), ["3"]);
     host.close();
     test.assert_identical("app", &["SELECT count(*) FROM t"]);
 }

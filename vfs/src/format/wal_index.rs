@@ -251,6 +251,13 @@ pub fn publish(region0: &Region, header: &IndexHeader) {
     fence(Ordering::SeqCst);
 }
 
+/// Whether the database file has all WAL frames up to `frame`. Returns false if the wal-index header is torn, as a
+/// writer is publishing or died while publishing: a torn header doesn't identify the WAL.
+pub fn is_copied(region0: &Region, salts: Salts, frame: FrameNo) -> bool {
+    // The WAL can only have restarted after all of it was copied.
+    read_header(region0).is_some_and(|header| header.salts != salts || backfilled(region0) >= frame)
+}
+
 /// Frames that a checkpoint has already copied into the database file.
 pub fn backfilled(region0: &Region) -> FrameNo {
     FrameNo(region0[BACKFILL].load(Ordering::Acquire))

@@ -609,6 +609,11 @@ impl Gate for SocketGate {
         identity(&self.database) != self.identity
     }
 
+    fn checkpoint(&mut self) -> Result<(), Refusal> {
+        request_file(&self.socket, FileOperation::Checkpoint, self.hello.clone())
+            .map_err(ClientError::into_refusal)
+    }
+
     fn lock_file(&self) -> Option<BorrowedFd<'_>> {
         self.lock.as_ref().map(GateLock::file)
     }

@@ -168,6 +168,11 @@ pub trait Gate: Send {
         Err(Refusal::new(RefusalCode::Invalid, "this connection is not attached to a node"))
     }
 
+    /// Has the node try once to copy all commits into the database file.
+    fn checkpoint(&mut self) -> Result<(), Refusal> {
+        Err(Refusal::new(RefusalCode::Invalid, "this connection can't request checkpoints"))
+    }
+
     /// The open gate file; `None` until this connection first takes the gate lock.
     fn lock_file(&self) -> Option<BorrowedFd<'_>> {
         None

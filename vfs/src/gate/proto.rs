@@ -264,7 +264,7 @@ pub struct Hello {
 pub enum FileOperation {
     /// If the database doesn't exist, put an empty file at its path, and refuse with [`RefusalCode::NotFound`].
     Reserve = 16,
-    /// Copy all commits into the file before responding.
+    /// Copy all commits into the file before responding. Refuse if a reader prevents that.
     Checkpoint = 32,
 }
 

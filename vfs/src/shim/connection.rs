@@ -1,6 +1,7 @@
 //! The VFS's logic for one open database: which locks go to the gate, which writes are captured, and when the
 //! transaction commits. Safe code; the trampolines in [`super::file`] only convert arguments and results.
 
+mod checkpoint;
 mod commit;
 mod empty_commit;
 mod pipelined;
@@ -8,6 +9,7 @@ mod pipelined;
 use super::backpressure::{Backpressure, WalState};
 use super::busy_timeout::{Attempt, BusyTimeout};
 use super::caller::{Caller, HandleSlot};
+use super::checkpoints::{self, READER_TIMEOUT};
 use super::ffi::*;
 use super::host::HostFile;
 use super::reads::{ReadLevel, Reads};
@@ -82,6 +84,9 @@ pub struct Connection {
     unconfirmed: Option<Unconfirmed>,
     /// The end of the backoff after a failed [`Connection::reconnect`].
     next_reconnect: Option<Instant>,
+    checkpoint_requests: checkpoints::Requests,
+    /// Whether SQLite believes that it holds CKPT.
+    is_checkpointing: bool,
     /// When a transaction last waited for a checkpoint.
     last_checkpoint_wait: Option<Instant>,
     /// The WAL's length in frames when the current write transaction began.
@@ -105,6 +110,13 @@ pub struct Connection {
     has_rewritten: bool,
     /// Set if commits are pipelined. SQLite then sees neither the real WAL nor its index.
     pipelined: Option<Pipelined>,
+}
+
+/// Why SQLite requests WRITE.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Transaction,
+    Checkpoint,
 }
 
 /// A transaction that is waiting for a reservation before its first read.
@@ -177,6 +189,8 @@ impl Connection {
             writer: None,
             unconfirmed: None,
             next_reconnect: None,
+            checkpoint_requests: checkpoints::Requests::default(),
+            is_checkpointing: false,
             last_checkpoint_wait: None,
             frames_before_write: None,
             backpressure: None,
@@ -321,7 +335,7 @@ impl Connection {
         self.gate.is_checkpointer()
     }
 
-    /// `xShmLock`. The gate grants WRITE, and only the node gets CKPT and RECOVER. The readers' slots are real locks.
+    /// `xShmLock`. The gate grants WRITE, and only the node holds CKPT and RECOVER. The readers' slots are real locks.
     /// `handle` is the address of the `sqlite3` that is calling, or 0.
     pub fn shm_lock(&mut self, offset: c_int, n: c_int, flags: c_int, handle: usize) -> Verdict {
         if flags & SQLITE_SHM_LOCK != 0
@@ -365,6 +379,11 @@ impl Connection {
         flags: c_int,
         caller: &Caller<'_>,
     ) -> Verdict {
+        if flags & SQLITE_SHM_EXCLUSIVE != 0
+            && let Some(code) = self.checkpoint_lock((offset, n), flags & SQLITE_SHM_LOCK != 0, caller)
+        {
+            return Verdict::Return(code);
+        }
         if self.pipelined.is_some() {
             return Verdict::Return(self.pipelined_lock(offset, flags, caller).err().unwrap_or(SQLITE_OK));
         }
@@ -652,6 +671,10 @@ impl Connection {
             self.request_index();
             return SQLITE_BUSY;
         }
+        self.request_grant(handle, Purpose::Transaction)
+    }
+
+    fn request_grant(&mut self, handle: usize, purpose: Purpose) -> c_int {
         if self.is_read_only {
             return SQLITE_READONLY; // The code below writes to the mapping, which is read-only.
         }
@@ -689,7 +712,9 @@ impl Connection {
                 return code;
             }
         };
-        let Some((region0, header)) = self.region0.and_then(|r| Some((r, wal_index::read_header(r)?))) else {
+        let is_ready = purpose == Purpose::Transaction || self.checkpoint(READER_TIMEOUT);
+        let index = self.region0.filter(|_| is_ready);
+        let Some((region0, header)) = index.and_then(|r| Some((r, wal_index::read_header(r)?))) else {
             self.gate.release(grant, false);
             std::thread::sleep(self.busy_timeout.record_failure(attempt, Instant::now()));
             return SQLITE_BUSY;
@@ -699,13 +724,15 @@ impl Connection {
         let header = wal_index::finish_restart(region0, header);
         let page_size = self.gate.info().page_size;
         let capture = Capture::new(page_size, &header);
-        let stale = wal_index::raw_header(region0) != self.snapshot;
+        let stale = purpose == Purpose::Transaction && wal_index::raw_header(region0) != self.snapshot;
         if let Some(fingerprint) = self.fingerprint.filter(|_| stale) {
             self.gate.release(grant, false);
             return self.fail_stale_snapshot(fingerprint, reserved.is_some());
         }
         self.record_reservation_use(reserved, grant.token);
-        self.frames_before_write = Some(u64::from(wal_index::raw_max_frame(&self.snapshot).0));
+        if purpose == Purpose::Transaction {
+            self.frames_before_write = Some(u64::from(wal_index::raw_max_frame(&self.snapshot).0));
+        }
         self.writer = Some(Writer { grant, _writing: writing, capture, stale, pace: Pace::default() });
         SQLITE_OK
     }
@@ -933,7 +960,7 @@ impl Connection {
         }
     }
 
-    /// `xTruncate` on the WAL: SQLite truncates it to `journal_size_limit` after a commit that has restarted it.
+    /// `xTruncate` on the WAL: SQLite truncates it after a commit or a checkpoint that has restarted it.
     pub fn wal_truncate(&self) -> Verdict {
         if self.pipelined.is_some() {
             return Verdict::Return(SQLITE_OK); // The call refers to the private WAL.

@@ -29,6 +29,7 @@
 mod backpressure;
 mod busy_timeout;
 mod caller;
+pub mod checkpoints;
 pub mod connection;
 mod deferred;
 pub mod extension;

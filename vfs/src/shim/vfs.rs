@@ -8,20 +8,21 @@ use super::file::{self, Kind};
 use super::host::{FileMemory, HostFile};
 use super::ordinary_open::OrdinaryOpen;
 use super::reads::{ParseError, ReadLevel, Reads, parse_switch, parse_token};
-use super::{deferred, historical, report};
+use super::{checkpoints, deferred, historical, report};
 use crate::format::PageSize;
 use crate::gate::Gate;
 pub use crate::gate::MARKER;
 use crate::gate::client::{ClientError, SocketGate, claim, request_file};
 use crate::gate::historical::HistoricalGate;
 use crate::gate::lock::mark;
-use crate::gate::proto::{FileOperation, Hello, RefusalCode};
+use crate::gate::proto::{FileOperation, Hello, Refusal, RefusalCode};
 use std::collections::HashMap;
 use std::ffi::{CStr, CString, OsStr, c_char, c_int};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 
 /// The name of the node's socket in the database directory.
 pub const SOCKET: &str = "quire.sock";
@@ -55,6 +56,13 @@ pub struct OpenRequest {
     pub is_supervised: bool,
     /// Its supervisor confirms such a transaction at its end, and kills the program if that fails.
     pub defers_confirmation: bool,
+}
+
+impl OpenRequest {
+    /// A request without options.
+    pub fn of(database: &Path) -> OpenRequest {
+        OpenRequest { path: database.to_owned(), ..OpenRequest::default() }
+    }
 }
 
 /// Creates the gate for a database that is being opened.
@@ -257,10 +265,9 @@ fn address(request: &OpenRequest, pid: u32) -> Result<(PathBuf, PathBuf, Hello),
     Ok((directory, socket, hello))
 }
 
-fn request_operation(database: &Path, operation: FileOperation) -> Result<(), OpenError> {
-    let request = OpenRequest { path: database.to_owned(), ..OpenRequest::default() };
-    let (_, socket, hello) = address(&request, std::process::id())?;
-    Ok(request_file(&socket, operation, hello)?)
+fn request_operation(request: &OpenRequest, operation: FileOperation) -> Result<(), OpenError> {
+    let (_, socket, hello) = address(request, std::process::id())?;
+    Ok(request_file(&socket, operation, Hello { create: false, ..hello })?)
 }
 
 /// Whether a database's file is missing or empty, and the node has no side file for it.
@@ -277,8 +284,9 @@ pub fn is_empty_file(database: &Path) -> bool {
 
 /// Has the node put an empty file at the path of a database, unless the cluster has that database. Returns whether the
 /// file is there. Many apps create their tables only if the file's size is 0.
-pub fn reserve(database: &Path) -> Result<bool, OpenError> {
-    match is_uncreated(database).then(|| request_operation(database, FileOperation::Reserve)) {
+pub fn reserve(request: &OpenRequest) -> Result<bool, OpenError> {
+    let database = &request.path;
+    match is_uncreated(database).then(|| request_operation(request, FileOperation::Reserve)) {
         Some(Err(OpenError::Node(ClientError::Refused(refusal)))) => match refusal.code {
             RefusalCode::NotFound => Ok(is_empty_file(database)),
             _ => Err(ClientError::Refused(refusal).into()),
@@ -291,14 +299,28 @@ pub fn reserve(database: &Path) -> Result<bool, OpenError> {
 /// Waits until a database's file has all commits. Called when an app closes a database that it has written entirely, as
 /// a backup does: the app may copy the file next.
 pub fn checkpoint(database: &Path) {
-    match request_operation(database, FileOperation::Checkpoint) {
-        Err(OpenError::Node(ClientError::Refused(refusal))) if refusal.code == RefusalCode::NotFound => {}
-        Err(why) => report::log(&format!(
-            "{} was closed without a checkpoint, so a copy of that file may lack commits: {why}",
-            database.display()
-        )),
-        Ok(()) => {}
-    }
+    const READER_TIMEOUT: Duration = Duration::from_secs(1);
+    let began = Instant::now();
+    let why = loop {
+        match request_checkpoint(database) {
+            Ok(()) => return,
+            Err(refusal) if refusal.code == RefusalCode::NotFound => return,
+            Err(refusal) if began.elapsed() >= READER_TIMEOUT => break refusal,
+            Err(_) => std::thread::sleep(checkpoints::RETRY_DELAY),
+        }
+    };
+    let path = database.display();
+    report::log(&format!(
+        "{path} was closed without a checkpoint, so a copy of that file may lack commits: {why}"
+    ));
+}
+
+/// Has the node try once to copy all commits into a database's file.
+pub fn request_checkpoint(database: &Path) -> Result<(), Refusal> {
+    request_operation(&OpenRequest::of(database), FileOperation::Checkpoint).map_err(|error| match error {
+        OpenError::Node(ClientError::Refused(refusal)) => refusal,
+        other => Refusal::new(RefusalCode::Unavailable, other.to_string()),
+    })
 }
 
 /// The socket given by the URI parameter `node` or by `QUIRE_SOCKET`, if any.
@@ -651,7 +673,7 @@ impl QuireVfs {
                 };
             }
             let may_defer = self.is_transparent() && request.create && request.node.is_none();
-            match if may_defer { reserve(&request.path) } else { Ok(false) } {
+            match if may_defer { reserve(&request) } else { Ok(false) } {
                 Ok(false) => self.open_main(&request, name, file, flags, out),
                 Ok(true) => {
                     deferred::install(file, self, request, name, flags);

@@ -9,7 +9,8 @@
 //! | a reader's slot, shared | left to the kernel, so it outlives the supervisor |
 //! | a reader's slot, exclusive (new read mark, WAL restart) | held by the supervisor, in case the unlock is lost |
 //! | WRITE | the node's grant and the gate lock, of which the program gets a copy |
-//! | CKPT, RECOVER | refused: the node holds these locks |
+//! | CKPT | granted without the lock, once the node has checkpointed (`checkpoint`) |
+//! | RECOVER, and reader slot 0 exclusively | refused: only the node builds the index, and writes the database file |
 //! | DMS | shared: left to the kernel. Exclusive: refused, as the program would rebuild the index |
 //!
 //! **Each call is idempotent.** A signal can make the kernel discard a reply that it has accepted, and restart the
@@ -26,6 +27,8 @@
 //! | an unlock | SQLite ignores the error, and the watchdog releases the lock ([`super::locks`]) |
 //! | a lock for an automatic checkpoint, `close` | SQLite ignores the error |
 
+mod checkpoint;
+
 use super::confirmation::{ConfirmationPolicy, DeferredConfirmation};
 use super::kernel::SyscallReply;
 use super::locks::{CommitPhase, ReadMarks, ReaderSlots, iter_slots};
@@ -33,6 +36,7 @@ use super::notification::Notification;
 use super::paths::{DbFile, FileKind};
 use super::process::{OpenFile, Process, last_pid};
 use super::refusals::Refusals;
+use checkpoint::Checkpoints;
 use memmap2::{MmapOptions, MmapRaw};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
@@ -106,6 +110,10 @@ pub(super) struct SupervisedDb {
     /// `None` if a connection has closed since.
     exclusive_refusal: Mutex<Option<ExclusiveRefusal>>,
     has_logged_mode: AtomicBool,
+    checkpoints: Mutex<Checkpoints>,
+    index: &'static Region,
+    /// Dropped after `state` and `index`, which use it.
+    _region: MmapRaw,
 }
 
 /// A refusal of the file's exclusive lock, which isn't explained yet.
@@ -135,8 +143,6 @@ struct State {
     /// Whether the watchdog (`locks`) revoked the last grant. All writes fail until the next grant.
     is_revoked: bool,
     index: &'static Region,
-    /// Dropped after the connection and `index`, which use it.
-    _region: MmapRaw,
 }
 
 /// A write to the WAL. It is remembered because the call may be restarted.
@@ -185,8 +191,8 @@ impl SupervisedDb {
         let index_inode = index.metadata().map_err(AttachError::MapIndex)?.ino();
         let region = MmapOptions::new().len(REGION_SIZE).map_raw(&index);
         let region = region.map_err(AttachError::MapIndex)?;
-        // SAFETY: the mapping has the size of a `Region`, which consists of atomics. Only `State` uses the reference,
-        // and it drops the mapping last.
+        // SAFETY: the mapping has the size of a `Region`, which consists of atomics. Only `SupervisedDb` uses the
+        // reference, and it drops the mapping last.
         let index: &'static Region = unsafe { &*region.as_mut_ptr().cast() };
         let mut connection = Connection::new(api, gate, Reads::new(reads, 0));
         connection.attach_index(index, false);
@@ -202,7 +208,6 @@ impl SupervisedDb {
             refused: None,
             is_revoked: false,
             index,
-            _region: region,
         });
         Ok(SupervisedDb {
             state,
@@ -214,6 +219,9 @@ impl SupervisedDb {
             has_unintercepted_wal: false.into(),
             exclusive_refusal: Mutex::default(),
             has_logged_mode: false.into(),
+            checkpoints: Mutex::default(),
+            index,
+            _region: region,
         })
     }
 
@@ -362,15 +370,25 @@ impl SupervisedDb {
                 if covers(WAL_WRITE_LOCK) {
                     self.unlock_write(notification, process, open);
                 }
+                if covers(WAL_CKPT_LOCK) {
+                    self.unlock_checkpoint();
+                }
                 if is_write_lock { SyscallReply::Done(0) } else { SyscallReply::Continue }
             }
             libc::F_RDLCK if slots != 0 => self.lock_shared(notification, open, first as c_int, slots),
             libc::F_WRLCK if is_write_lock => self.lock_write(notification, process, open),
-            libc::F_WRLCK if first < READER.into() && end > 0 || first <= DMS_LOCK && DMS_LOCK < end => {
+            libc::F_WRLCK if first == i64::from(WAL_CKPT_LOCK) && request.l_len == 1 => {
+                self.lock_checkpoint(notification)
+            }
+            libc::F_WRLCK if first <= READER.into() && end > 0 || first <= DMS_LOCK && DMS_LOCK < end => {
                 SyscallReply::Fail(EAGAIN)
             }
             libc::F_WRLCK if slots != 0 => {
                 let mut locks = lock(&open.locks);
+                // SQLite locks several slots to restart the WAL. The watchdog may have ended its right to that.
+                if request.l_len != 1 && !locks.is_writing() {
+                    return SyscallReply::Fail(EAGAIN);
+                }
                 let locked = open
                     .file
                     .as_ref()
@@ -393,6 +411,7 @@ impl SupervisedDb {
         slots: ReaderSlots,
     ) -> SyscallReply {
         unlock_exclusive(open, slots);
+        self.record_read(notification);
         // Waiting is useless if another connection of the process is reading: the WAL couldn't restart.
         let is_only_reader = !lock(&open.locks).is_reading();
         if first > READER && is_only_reader && self.apply_backpressure(notification) {
@@ -436,10 +455,12 @@ impl SupervisedDb {
         open: &OpenFile,
     ) -> SyscallReply {
         notification.yield_listener();
-        // A connection that requests WRITE without a read lock is a reader that found a torn header, and must retry. A
+        // Without a read lock or a checkpoint, the caller is a reader that found a torn header, and must retry. A
         // writer whose WAL writes aren't intercepted must not proceed, as its commit would bypass the node.
         let is_reading = lock(&open.locks).is_reading();
-        if !is_reading || !process.has_wal(&open.database) || self.has_unintercepted_wal.load(Relaxed) {
+        let is_checkpoint = self.is_checkpointing(notification, is_reading);
+        let is_intercepted = process.has_wal(&open.database) && !self.has_unintercepted_wal.load(Relaxed);
+        if !(is_reading || is_checkpoint) || !is_intercepted {
             return SyscallReply::Fail(EAGAIN);
         }
         // SQLite never requests a lock that it holds. If WRITE is held, the call was restarted or the unlock was lost.
@@ -457,7 +478,7 @@ impl SupervisedDb {
             state.release();
         }
         if !state.connection.is_writing()
-            && let Err(error) = state.acquire(self.confirmations.defer())
+            && let Err(error) = state.acquire(self.confirmations.defer(), is_checkpoint)
         {
             return SyscallReply::Fail(error);
         }
@@ -503,6 +524,9 @@ impl SupervisedDb {
                 {
                     let user = (process.pid, &*self.path());
                     self.confirmations.confirm(deferred, &mut state.connection, notification, user);
+                }
+                if state.header_before_commit.is_some() {
+                    lock(&self.checkpoints).requests.record_commit();
                 }
                 state.release();
             }

@@ -158,7 +158,11 @@ impl Supervisor {
             report::log(&format!("can't open {}: {why}", main.display()));
             Ok(Some(SyscallReply::Fail(CANT_OPEN)))
         };
-        match if creates && !mappings.has_opened(&main) { vfs::reserve(&main) } else { Ok(false) } {
+        match if creates && !mappings.has_opened(&main) {
+            vfs::reserve(&vfs::OpenRequest::of(&main))
+        } else {
+            Ok(false)
+        } {
             Ok(true) => {
                 return self.open_empty(notification, EmptyFile { target, name: path.to_owned(), truncates });
             }

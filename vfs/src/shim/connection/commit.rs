@@ -117,6 +117,7 @@ impl Connection {
             Outcome::Committed(index) => {
                 fault::point("commit.decided");
                 self.reads.record_commit(index);
+                self.checkpoint_requests.record_commit();
                 return Ok(());
             }
             Outcome::Refused(why) => format!("transaction {id} on {name} refused: {why}"),

@@ -125,6 +125,11 @@ struct ReadTransaction {
 type SqliteResult<T> = Result<T, c_int>;
 
 impl Pipelined {
+    /// The state of the WAL that SQLite sees.
+    pub(super) fn private_header(&self) -> IndexHeader {
+        self.private.header()
+    }
+
     #[inline]
     fn end_snapshot(&mut self) {
         if let Some(snapshot) = self.read.as_mut().and_then(|read| read.snapshot.take()) {

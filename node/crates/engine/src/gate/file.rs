@@ -10,8 +10,6 @@ use tracing::warn;
 
 /// How long an app waits for a checkpoint that is already running.
 const RUNNING_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long it then waits for readers that prevent its own.
-const BLOCKED_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Session {
     pub(super) async fn serve_file(
@@ -41,7 +39,7 @@ async fn checkpoint(database: Arc<Database>) -> Result<Arc<Database>, Refusal> {
     let task_database = database.clone();
     let done = database.context.on_thread(move || {
         task_database.storage.await_checkpoint(clock::now() + RUNNING_CHECKPOINT_TIMEOUT);
-        task_database.checkpoint_by(clock::now() + BLOCKED_CHECKPOINT_TIMEOUT)
+        task_database.checkpoint_completely()
     });
     let done = done.await;
     let why = match done {

@@ -45,7 +45,7 @@ use quire_vfs::format::PageSize;
 use quire_vfs::gate::client::ClientError;
 use quire_vfs::gate::proto::Cause;
 use quire_vfs::shim::reads::ReadLevel;
-use quire_vfs::shim::vfs::reserve;
+use quire_vfs::shim::vfs::{OpenRequest, reserve};
 use rusqlite::Connection;
 use std::ffi::OsStr;
 use std::fs::File;
@@ -173,7 +173,7 @@ pub(crate) fn adopt(
             // An empty file stays empty.
             let app_creates_it = has_extension
                 && !databases.exists_in_cluster(&database)?
-                && (found.is_none() || reserve(&database)?);
+                && (found.is_none() || reserve(&OpenRequest::of(&database))?);
             let found = (!app_creates_it)
                 .then(|| databases.open_or_create(&database, PageSize::DEFAULT))
                 .transpose()?;

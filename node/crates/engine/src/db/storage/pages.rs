@@ -9,7 +9,7 @@ use quire_node_util::files::{allocate, allocated_bytes};
 use quire_node_util::text::hex;
 use quire_vfs::format::checksum::page_hash;
 use quire_vfs::format::wal::{FRAME_HEADER_SIZE, Salts, frame_offset};
-use quire_vfs::format::wal_index::{self, IndexHeader, Region, WalIndex};
+use quire_vfs::format::wal_index::{self, IndexHeader, WalIndex};
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::holder::{Holder, IndexLock};
 use ring::digest::SHA256;
@@ -154,16 +154,8 @@ impl Storage {
         let error = sql::error(self.path(), "checkpointing it");
         let is_busy: bool =
             writer.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |row| row.get(0)).map_err(error)?;
-        Ok(!is_busy && is_copied(self.holder.region(0)?, salts, frame))
+        Ok(!is_busy && wal_index::is_copied(self.holder.region(0)?, salts, frame))
     }
-}
-
-/// Whether the database file has all WAL frames up to `frame`. Returns false if the wal-index header is torn, as a
-/// writer is publishing or died while publishing: a torn header doesn't identify the WAL.
-fn is_copied(region0: &Region, salts: Salts, frame: FrameNo) -> bool {
-    // The WAL can only have restarted after all of it was copied.
-    wal_index::read_header(region0)
-        .is_some_and(|header| header.salts != salts || wal_index::backfilled(region0) >= frame)
 }
 
 /// The present stamp of a database file.
@@ -176,7 +168,7 @@ pub(crate) fn stamp_of(holder: &Holder, page_size: PageSize) -> Result<Stamp, Db
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quire_vfs::format::wal_index::REGION_SIZE;
+    use quire_vfs::format::wal_index::{REGION_SIZE, Region, is_copied};
     use std::sync::atomic::AtomicU32;
     /// Regression: a torn wal-index header counted as a complete checkpoint, so pages that were only in the WAL counted
     /// as durable.

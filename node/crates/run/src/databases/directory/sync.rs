@@ -14,7 +14,7 @@ use quire_node_supervisor::ManagedDirectory;
 use quire_node_util::files::may_exist;
 use quire_node_util::lock::lock;
 use quire_node_util::user_files;
-use quire_vfs::shim::vfs::{is_uncreated, reserve};
+use quire_vfs::shim::vfs::{OpenRequest, is_uncreated, reserve};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -237,7 +237,7 @@ impl AppDirectory {
             return Ok(());
         }
         if is_uncreated(database)
-            && !reserve(database).unwrap_or(false)
+            && !reserve(&OpenRequest::of(database)).unwrap_or(false)
             && is_uncreated(database)
             && !has_guard
         {
