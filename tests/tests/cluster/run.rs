@@ -34,6 +34,7 @@ mod namespaces;
 mod orphans;
 mod other_vfs;
 mod paths;
+mod pragmas;
 mod preflight;
 mod report;
 mod service_machine;

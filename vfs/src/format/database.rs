@@ -43,6 +43,23 @@ impl DatabaseHeader {
     }
 }
 
+/// The modes of `PRAGMA auto_vacuum` other than NONE.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AutoVacuum {
+    /// Each commit frees pages.
+    Full,
+    /// `PRAGMA incremental_vacuum` frees pages.
+    Incremental,
+}
+
+impl AutoVacuum {
+    /// Sets this mode in the page that [`empty_database`] returns.
+    pub fn write_to(self, page: &mut [u8]) {
+        page[52..56].copy_from_slice(&1u32.to_be_bytes()); // the largest root page
+        page[64..68].copy_from_slice(&u32::from(self == AutoVacuum::Incremental).to_be_bytes());
+    }
+}
+
 /// The only page of an empty WAL-mode database, identical on every node: what SQLite writes for
 /// `PRAGMA page_size=N; PRAGMA journal_mode=WAL;` on a new file, with version numbers fixed.
 pub fn empty_database(page_size: PageSize) -> Vec<u8> {

@@ -1,6 +1,7 @@
 //! The VFS's logic for one open database: which locks go to the gate, which writes are captured, and when the
 //! transaction commits. Safe code; the trampolines in [`super::file`] only convert arguments and results.
 
+mod auto_vacuum;
 mod checkpoint;
 mod commit;
 mod empty_commit;

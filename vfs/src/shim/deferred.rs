@@ -1,15 +1,21 @@
-//! The main file of a database that doesn't exist yet. SQLite leaves a new file empty until its first write, and many
-//! apps create their tables only if they find it so. A replicated database has a page from the start. So under
-//! `quire run`, it is created at the connection's first lock or pragma. This object then forwards all calls to an
-//! ordinary [`super::file::QuireFile`]. Its own methods stay the same, as a VFS above this one may have copied them.
+//! The main file of a database that doesn't exist yet. SQLite leaves a new file empty until its first write. Many apps
+//! create their tables only if they find it so, and `PRAGMA page_size` works only until then. A replicated database has a
+//! page from the start. So it is created when the connection first runs a statement that uses it, or sets a mode
+//! that is stored in it. This object then forwards all calls to an ordinary [`super::file::QuireFile`]. Its own methods
+//! stay the same, as a VFS above this one may have copied them.
 //!
-//! Until its first lock, SQLite only reads the header, and passes two pointers and a limit by file controls.
+//! Until then, SQLite passes two pointers, a limit and pragmas by file controls. It also reads the empty file: at the open,
+//! and for the schema when it prepares a statement, as it does for many pragmas.
 
+use super::caller::{Caller, HandleSlot};
 use super::ffi::*;
-use super::file::{FILE_SIZE, guard};
+use super::file::{FILE_SIZE, answer_pragma, guard};
 use super::historical;
 use super::host::{FileMemory, HostFile};
-use super::vfs::{OpenRequest, QuireVfs};
+use super::pragma::{self, BeforeCreation, PragmaResult};
+use super::vfs::{OpenRequest, QuireVfs, is_empty_file, is_uncreated, open_gate};
+use crate::format::PageSize;
+use std::cell::Cell;
 use std::ffi::{c_char, c_int, c_void};
 
 /// The file, as SQLite sees it. `xClose` drops it.
@@ -32,6 +38,49 @@ struct PendingOpen {
     flags: c_int,
     controls: Vec<(c_int, *mut c_void)>,
     mmap_size: Option<i64>,
+    /// From `PRAGMA page_size`.
+    page_size: Option<PageSize>,
+}
+
+thread_local! {
+    static IS_READING_EMPTY_FILE: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether SQLite is loading the schema of a database that doesn't exist, on this thread.
+pub(super) fn is_reading_empty_file() -> bool {
+    IS_READING_EMPTY_FILE.get()
+}
+
+impl PendingOpen {
+    /// Creates the database unless it exists by now, and opens it in `file`.
+    ///
+    /// # Safety
+    /// `file` must have [`FILE_SIZE`] bytes, and SQLite must not have closed the deferred file.
+    unsafe fn open(&self, file: *mut sqlite3_file) -> c_int {
+        if let Some(page_size) = self.page_size {
+            // This fails if another connection has chosen another size first, which SQLite accepts too. The open below
+            // reports all other errors.
+            let _ = open_gate(
+                &OpenRequest { page_size: Some(page_size), ..self.request.clone() },
+                std::process::id(),
+                None,
+            );
+        }
+        // SAFETY: as the caller vouches; SQLite keeps the name valid until `xClose`.
+        unsafe { self.vfs.open_main(&self.request, self.name, file, self.flags, &mut 0) }
+    }
+
+    /// Whether SQLite locks the file only to load a schema, which the cluster doesn't have as far as this node knows.
+    ///
+    /// # Safety
+    /// SQLite must be calling a method of the deferred file.
+    unsafe fn loads_empty_schema(&self) -> bool {
+        let slot = self.controls.iter().rfind(|(op, _)| *op == SQLITE_FCNTL_PDB);
+        let slot = slot.map(|(_, slot)| HandleSlot(slot.cast()));
+        // SAFETY: as the caller vouches.
+        let caller = unsafe { Caller::new(slot, std::ptr::null(), self.vfs.api()) };
+        caller.is_only_preparing() && is_uncreated(&self.request.path)
+    }
 }
 
 /// Initializes `file` as the file of a database that doesn't exist yet.
@@ -55,6 +104,7 @@ pub(super) unsafe fn install(
             flags,
             controls: Vec::new(),
             mmap_size: None,
+            page_size: None,
         })),
     };
     // SAFETY: the allocation is large enough.
@@ -83,8 +133,8 @@ unsafe fn open_and(file: *mut sqlite3_file, call: impl FnOnce(HostFile) -> c_int
     // `xClose`.
     guard(SQLITE_CANTOPEN, || unsafe {
         let DeferredFile { inner, pending, .. } = &mut *file.cast::<DeferredFile>();
-        if let Some(PendingOpen { vfs, request, name, flags, .. }) = pending.as_deref() {
-            let code = vfs.open_main(request, *name, inner.as_ptr(), *flags, &mut 0);
+        if let Some(pending) = pending.as_deref() {
+            let code = pending.open(inner.as_ptr());
             if code != SQLITE_OK {
                 return code;
             }
@@ -159,7 +209,6 @@ forward! {
     x_truncate => truncate(size: i64) -> c_int = SQLITE_IOERR;
     x_sync => sync(flags: c_int) -> c_int = SQLITE_IOERR;
     x_file_size => file_size(size: *mut i64) -> c_int = SQLITE_IOERR;
-    x_unlock => unlock(level: c_int) -> c_int = SQLITE_IOERR;
     x_check_reserved_lock => check_reserved_lock(out: *mut c_int) -> c_int = SQLITE_IOERR;
     x_sector_size => sector_size() -> c_int = 0;
     x_device_characteristics => device_characteristics() -> c_int = 0;
@@ -174,6 +223,11 @@ forward! {
 unsafe extern "C" fn x_close(file: *mut sqlite3_file) -> c_int {
     // SAFETY: SQLite closes each file once, and doesn't use it afterwards.
     unsafe {
+        // Only under `quire run` may an open leave nothing but an empty file.
+        let pending = (*file.cast::<DeferredFile>()).pending.as_deref();
+        if pending.is_some_and(|it| !it.vfs.is_transparent() && is_empty_file(&it.request.path)) {
+            open_and(file, |_| SQLITE_OK);
+        }
         let code = opened(file).map_or(SQLITE_OK, HostFile::close);
         drop(file.cast::<DeferredFile>().read());
         (*file).methods = std::ptr::null();
@@ -183,7 +237,20 @@ unsafe extern "C" fn x_close(file: *mut sqlite3_file) -> c_int {
 
 unsafe extern "C" fn x_lock(file: *mut sqlite3_file, level: c_int) -> c_int {
     // SAFETY: SQLite passes an open file of ours.
-    unsafe { open_and(file, |opened| opened.lock(level)) }
+    guard(SQLITE_IOERR, || unsafe {
+        let pending = (*file.cast::<DeferredFile>()).pending.as_deref();
+        if level == SQLITE_LOCK_SHARED && pending.is_some_and(|it| it.loads_empty_schema()) {
+            IS_READING_EMPTY_FILE.set(true);
+            return SQLITE_OK;
+        }
+        open_and(file, |opened| opened.lock(level))
+    })
+}
+
+unsafe extern "C" fn x_unlock(file: *mut sqlite3_file, level: c_int) -> c_int {
+    IS_READING_EMPTY_FILE.set(false);
+    // SAFETY: SQLite passes an open file of ours.
+    unsafe { opened(file) }.map_or(SQLITE_OK, |opened| opened.unlock(level))
 }
 
 unsafe extern "C" fn x_file_control(file: *mut sqlite3_file, op: c_int, arg: *mut c_void) -> c_int {
@@ -191,9 +258,25 @@ unsafe extern "C" fn x_file_control(file: *mut sqlite3_file, op: c_int, arg: *mu
     unsafe {
         match ((*file.cast::<DeferredFile>()).pending.as_deref_mut(), op) {
             (Some(pending), SQLITE_FCNTL_PDB | SQLITE_FCNTL_BUSYHANDLER) => pending.controls.push((op, arg)),
-            // A negative size only asks for the current one.
-            (Some(pending), SQLITE_FCNTL_MMAP_SIZE) if *arg.cast::<i64>() >= 0 => {
-                pending.mmap_size = Some(*arg.cast::<i64>());
+            // The result is the previous size. A negative size only asks for that.
+            (Some(pending), SQLITE_FCNTL_MMAP_SIZE) => {
+                let size = arg.cast::<i64>().replace(pending.mmap_size.unwrap_or(0));
+                if size >= 0 {
+                    pending.mmap_size = Some(size);
+                }
+            }
+            (Some(pending), SQLITE_FCNTL_PRAGMA) => {
+                let mut creates = false;
+                let code = answer_pragma(pending.vfs.api(), arg, |name, value| {
+                    match pragma::before_creation(name, value) {
+                        BeforeCreation::PageSize(size) => pending.page_size = Some(size),
+                        BeforeCreation::Row(text) => return PragmaResult::Row(text.to_owned()),
+                        BeforeCreation::Create => creates = true,
+                        BeforeCreation::Pass => {}
+                    }
+                    PragmaResult::Pass
+                });
+                return if creates { open_and(file, |opened| opened.file_control(op, arg)) } else { code };
             }
             _ => return open_and(file, |opened| opened.file_control(op, arg)),
         }

@@ -332,30 +332,47 @@ unsafe extern "C" fn main_lock(file: *mut sqlite3_file, level: c_int) -> c_int {
     guard(code, || if unsafe { with_connection(file, |c| c.is_checkpointer()) } { SQLITE_OK } else { code })
 }
 
+/// Passes the name and the value of a pragma to `handle`, and its result to SQLite.
+///
+/// # Safety
+/// `arg` must be the argument of `SQLITE_FCNTL_PRAGMA`, from the library behind `api`.
+pub(super) unsafe fn answer_pragma(
+    api: &Api,
+    arg: *mut c_void,
+    handle: impl FnOnce(&str, Option<&str>) -> PragmaResult,
+) -> c_int {
+    guard(SQLITE_ERROR, || {
+        // SAFETY: the argument is `char*[4]`: result, name, value (sqlite3.h). Name and value are C strings, and the value
+        // may be null. The result must come from `sqlite3_mprintf`.
+        unsafe {
+            let arg = arg.cast::<*mut c_char>();
+            let text = |p: *const c_char| (!p.is_null()).then(|| CStr::from_ptr(p).to_string_lossy());
+            let (name, value) = (text(*arg.add(1)), text(*arg.add(2)));
+            let value = value
+                .as_deref()
+                .map(|it| it.trim_matches(|c: char| c == '\'' || c == '"' || c.is_whitespace()));
+            let (code, text) = match handle(&name.unwrap_or_default().to_ascii_lowercase(), value) {
+                PragmaResult::Pass => return SQLITE_NOTFOUND,
+                PragmaResult::Row(text) => (SQLITE_OK, text),
+                PragmaResult::Error(why) => (SQLITE_ERROR, why.to_string()),
+            };
+            let Ok(text) = CString::new(text.replace('\0', " ")) else { return SQLITE_ERROR };
+            *arg = (api.mprintf)(c"%s".as_ptr(), text.as_ptr());
+            code
+        }
+    })
+}
+
 unsafe extern "C" fn main_file_control(file: *mut sqlite3_file, op: c_int, arg: *mut c_void) -> c_int {
     match op {
-        // The argument is `char*[4]`: result, name, value (sqlite3.h, SQLITE_FCNTL_PRAGMA).
         SQLITE_FCNTL_PRAGMA => {
-            let handled = guard(SQLITE_ERROR, || {
-                // SAFETY: the argument has that layout; name and value are C strings, the value may be null; the result
-                // must come from `sqlite3_mprintf`.
-                unsafe {
-                    let arg = arg.cast::<*mut c_char>();
-                    let text = |p: *const c_char| (!p.is_null()).then(|| CStr::from_ptr(p).to_string_lossy());
-                    let (name, value) = (text(*arg.add(1)), text(*arg.add(2)));
-                    let name = name.as_deref().unwrap_or_default();
-                    let (code, text) =
-                        match with_connection(file, |c| pragma::handle(c, name, value.as_deref())) {
-                            PragmaResult::Pass => return SQLITE_NOTFOUND,
-                            PragmaResult::Row(text) => (SQLITE_OK, text),
-                            PragmaResult::Error(why) => (SQLITE_ERROR, why.to_string()),
-                        };
-                    let Ok(text) = CString::new(text.replace('\0', " ")) else { return SQLITE_ERROR };
-                    let vfs = &*(*file.cast::<QuireFile>()).vfs;
-                    *arg = (vfs.api().mprintf)(c"%s".as_ptr(), text.as_ptr());
-                    code
-                }
-            });
+            // SAFETY: SQLite passes an open file of ours, and the argument of this file control.
+            let handled = unsafe {
+                let api = (*(*file.cast::<QuireFile>()).vfs).api();
+                answer_pragma(api, arg, |name, value| {
+                    with_connection(file, |c| pragma::handle(c, host(file), name, value))
+                })
+            };
             if handled != SQLITE_NOTFOUND {
                 return handled;
             }

@@ -1,12 +1,17 @@
-//! Intercepts some pragmas on replicated databases (`SQLITE_FCNTL_PRAGMA`): Quire's own, and those that would break
-//! replication. Many apps set `journal_mode` or `locking_mode` on each connection, so these pragmas don't fail: they
+//! Intercepts some pragmas on replicated databases (`SQLITE_FCNTL_PRAGMA`): Quire's own, those that shape a new
+//! database, and those that would break replication.
+//!
+//! Many apps set `journal_mode` or `locking_mode` on each connection, so these pragmas don't fail: they
 //! return the unchanged mode, as SQLite does when it can't change a mode.
 //!
 //! SQLite runs an intercepted pragma when the statement is prepared, and prepares it again for each execution, so hosts
 //! may cache the statement.
 
 use super::connection::Connection;
+use super::host::HostFile;
 use super::reads::{ParseError, ReadLevel, parse_switch, parse_token};
+use crate::format::PageSize;
+use crate::format::database::AutoVacuum;
 use crate::gate::proto::Refusal;
 
 const PRAGMA_NAMES: &str = "quire_status, quire_leader, quire_index, quire_checksum, quire_barrier, quire_error, \
@@ -48,19 +53,61 @@ pub enum PragmaError {
     Unknown(String),
 }
 
-/// Handles a pragma.
-pub fn handle(connection: &mut Connection, name: &str, value: Option<&str>) -> PragmaResult {
-    let value = value.map(|v| v.trim_matches(|c: char| c == '\'' || c == '"' || c.is_whitespace()));
+/// What a pragma does to a database that doesn't exist yet.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum BeforeCreation {
+    /// SQLite handles it.
+    Pass,
+    /// SQLite handles it, and the database will get this page size.
+    PageSize(PageSize),
+    /// It returns one row with this text.
+    Row(&'static str),
+    /// It needs the database.
+    Create,
+}
+
+/// Classifies a pragma whose name is in lower case.
+pub(super) fn before_creation(name: &str, value: Option<&str>) -> BeforeCreation {
+    if let Some(mode) = forced_mode(name, value) {
+        return BeforeCreation::Row(mode);
+    }
+    let page_size = value.and_then(|text| PageSize::new(text.parse().ok()?));
+    match name {
+        "page_size" => page_size.map_or(BeforeCreation::Pass, BeforeCreation::PageSize),
+        "auto_vacuum" if value.and_then(auto_vacuum).is_some() => BeforeCreation::Create,
+        "journal_mode" if value.is_none() => BeforeCreation::Row("wal"),
+        "journal_mode" => BeforeCreation::Create,
+        _ if name.starts_with("quire_") => BeforeCreation::Create,
+        _ => BeforeCreation::Pass,
+    }
+}
+
+/// Handles a pragma whose name is in lower case. `main` is the database's file.
+pub(super) fn handle(
+    connection: &mut Connection,
+    main: HostFile,
+    name: &str,
+    value: Option<&str>,
+) -> PragmaResult {
     if let Some(mode) = forced_mode(name, value) {
         return PragmaResult::Row(mode.to_owned());
     }
-    let name = name.to_ascii_lowercase();
-    if !name.starts_with("quire_") {
-        return PragmaResult::Pass;
-    }
-    match run_quire_pragma(connection, &name, value) {
-        Ok(text) => PragmaResult::Row(text),
-        Err(why) => PragmaResult::Error(why),
+    let result = match (name, value.and_then(auto_vacuum)) {
+        ("auto_vacuum", Some(mode)) => {
+            connection.init_auto_vacuum(main, mode).map(|()| PragmaResult::Pass).map_err(PragmaError::from)
+        }
+        _ if name.starts_with("quire_") => run_quire_pragma(connection, name, value).map(PragmaResult::Row),
+        _ => Ok(PragmaResult::Pass),
+    };
+    result.unwrap_or_else(PragmaResult::Error)
+}
+
+/// The mode that a value of `PRAGMA auto_vacuum` turns on (`getAutoVacuum`).
+fn auto_vacuum(value: &str) -> Option<AutoVacuum> {
+    match &*value.to_ascii_lowercase() {
+        "1" | "full" => Some(AutoVacuum::Full),
+        "2" | "incremental" => Some(AutoVacuum::Incremental),
+        _ => None,
     }
 }
 
@@ -114,10 +161,10 @@ fn run_quire_pragma(
 /// the file.
 fn forced_mode(name: &str, value: Option<&str>) -> Option<&'static str> {
     let value = value?;
-    if name.eq_ignore_ascii_case("journal_mode") && !value.eq_ignore_ascii_case("wal") {
+    if name == "journal_mode" && !value.eq_ignore_ascii_case("wal") {
         return Some("wal");
     }
-    (name.eq_ignore_ascii_case("locking_mode") && value.eq_ignore_ascii_case("exclusive")).then_some("normal")
+    (name == "locking_mode" && value.eq_ignore_ascii_case("exclusive")).then_some("normal")
 }
 
 #[cfg(test)]
@@ -128,7 +175,7 @@ mod tests {
     fn modes_that_replication_needs_are_kept() {
         for (name, value, expected) in [
             ("journal_mode", Some("DELETE"), Some("wal")),
-            ("JOURNAL_MODE", Some("off"), Some("wal")),
+            ("journal_mode", Some("off"), Some("wal")),
             ("journal_mode", Some("WAL"), None),
             ("journal_mode", None, None),
             ("locking_mode", Some("exclusive"), Some("normal")),

@@ -32,7 +32,7 @@ pub const EXTENSION: &str = "db";
 pub const LINKS_VARIABLE: &str = "QUIRE_LINKS";
 
 /// The options with which an app opens a main database file.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct OpenRequest {
     /// The file.
     pub path: PathBuf,
@@ -672,7 +672,7 @@ impl QuireVfs {
                     Err(why) => self.fail_open(&request, &why),
                 };
             }
-            let may_defer = self.is_transparent() && request.create && request.node.is_none();
+            let may_defer = request.create && request.page_size.is_none();
             match if may_defer { reserve(&request) } else { Ok(false) } {
                 Ok(false) => self.open_main(&request, name, file, flags, out),
                 Ok(true) => {
@@ -696,6 +696,10 @@ impl QuireVfs {
         let bytes = unsafe { CStr::from_ptr(name) }.to_bytes();
         let database = bytes.strip_suffix(b"-wal").or_else(|| bytes.strip_suffix(b"-shm"));
         if database.is_some_and(|path| is_replicated(Path::new(OsStr::from_bytes(path)))) {
+            // SQLite deletes whatever has the name of an empty database's WAL (`pagerOpenWalIfPresent`).
+            if deferred::is_reading_empty_file() {
+                return SQLITE_OK;
+            }
             let text = format!("refused to delete {}", String::from_utf8_lossy(bytes));
             connection::log(&self.api, SQLITE_IOERR_DELETE, &text);
             return SQLITE_IOERR_DELETE;

@@ -648,7 +648,7 @@ impl State {
     }
 
     /// Gets the node's grant and the gate lock. The error is the errno for the program's call.
-    fn acquire(&mut self, deferred: Option<DeferredConfirmation>) -> Result<(), i32> {
+    fn acquire(&mut self, deferred: Option<DeferredConfirmation>, is_checkpoint: bool) -> Result<(), i32> {
         if self.refused.is_some_and(|(at, header)| at.elapsed() < BUSY_BACKOFF && header == self.header()) {
             return Err(EAGAIN);
         }
@@ -660,10 +660,14 @@ impl State {
         if deferred.is_none() {
             self.connection.confirm_grants();
         }
-        self.deferred = deferred;
+        self.deferred = deferred.filter(|_| !is_checkpoint);
         // The current header may be newer than the program's snapshot; SQLite detects that itself.
         self.connection.record_shm_lock(READER, SQLITE_SHM_LOCK | SQLITE_SHM_SHARED, SQLITE_OK);
-        let verdict = self.connection.shm_lock(WAL_WRITE_LOCK, 1, SQLITE_SHM_LOCK | SQLITE_SHM_EXCLUSIVE, 0);
+        let verdict = if is_checkpoint {
+            Verdict::Return(self.connection.acquire_for_checkpoint())
+        } else {
+            self.connection.shm_lock(WAL_WRITE_LOCK, 1, SQLITE_SHM_LOCK | SQLITE_SHM_EXCLUSIVE, 0)
+        };
         if verdict == Verdict::Return(SQLITE_OK) {
             (self.refused, self.is_revoked) = (None, false);
             return Ok(());

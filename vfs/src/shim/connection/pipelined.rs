@@ -656,7 +656,7 @@ fn take_snapshot(shared: &mut SharedFiles, turn: Option<&Turn>) -> SqliteResult<
     Err(SQLITE_BUSY)
 }
 
-fn pipeline(gate: &mut dyn Gate) -> Result<&mut dyn PipelineGate, Refusal> {
+pub(super) fn pipeline(gate: &mut dyn Gate) -> Result<&mut dyn PipelineGate, Refusal> {
     gate.pipeline()
         .ok_or_else(|| Refusal::new(RefusalCode::Invalid, "this connection can't pipeline its commits"))
 }
