@@ -40,7 +40,8 @@ def checkpoints() -> None:
         db.execute(f"PRAGMA wal_autocheckpoint = {automatic}")
         for size in 10, 5_000_000:
             for mode in "", "(PASSIVE)", "(FULL)", "(RESTART)", "(TRUNCATE)":
-                db.execute("INSERT INTO t VALUES (zeroblob(?))", [size])
+                db.execute("UPDATE t SET a = NULL")
+                db.execute("INSERT INTO t VALUES (randomblob(?))", [size])
                 count += 1
                 busy, frames, copied = db.execute(f"PRAGMA wal_checkpoint{mode}").fetchone()
                 assert (busy, copied) == (0, frames), (automatic, size, mode, busy, frames, copied)
