@@ -3,7 +3,7 @@
 //! SQLite's interface shows the same state in both cases, so only the call stack tells them apart. A step runs the
 //! bytecode interpreter. That function has no public name, and compilers inline and split its callers. But it is also
 //! the function that calls SQL functions. So this module calls one on a scratch connection, and looks whether its caller is
-//! on the stack a second time. That is slow, and meant for a commit that has failed.
+//! on the stack a second time, other than inside an SQL function. That is slow, and meant for a commit that has failed.
 
 use super::ffi::{SQLITE_OPEN_READWRITE, SQLITE_UTF8, Scratch};
 use std::cell::Cell;
@@ -17,6 +17,7 @@ unsafe extern "C" {
         data: *mut c_void,
     ) -> c_int;
     fn _Unwind_GetRegionStart(context: *mut c_void) -> usize;
+    fn _Unwind_GetIP(context: *mut c_void) -> usize;
 }
 
 /// `_URC_NO_REASON` and `_URC_END_OF_STACK`.
@@ -24,6 +25,13 @@ const CONTINUE: c_int = 0;
 const STOP: c_int = 5;
 /// Several times the depth of two steps with a commit between them, even without optimization.
 const MAX_FRAMES: usize = 256;
+
+/// A stack frame: the address of its function, and that at which it continues.
+#[derive(Clone, Copy)]
+struct Frame {
+    function: usize,
+    resumes_at: usize,
+}
 
 thread_local! {
     static IS_NESTED: Cell<bool> = const { Cell::new(false) };
@@ -56,22 +64,27 @@ pub(super) fn is_in_step(functions: &Scratch) -> bool {
 }
 
 unsafe extern "C" fn probe(_: *mut c_void, _: c_int, _: *mut *mut c_void) {
-    let mut functions: Vec<usize> = Vec::new();
-    // SAFETY: `push_function` gets the type that it expects, which outlives the call.
-    unsafe { _Unwind_Backtrace(push_function, (&raw mut functions).cast()) };
+    let mut frames: Vec<Frame> = Vec::new();
+    // SAFETY: `push_frame` gets the type that it expects, which outlives the call.
+    unsafe { _Unwind_Backtrace(push_frame, (&raw mut frames).cast()) };
     let own = (probe as *const ()).addr();
-    let mut callers = functions.into_iter().skip_while(|function| *function != own).skip(1);
-    IS_NESTED.set(callers.next().is_some_and(|interpreter| callers.any(|function| function == interpreter)));
+    let mut callers = frames.into_iter().skip_while(|frame| frame.function != own).skip(1);
+    let Some(inner) = callers.next() else { return };
+    // An interpreter that is calling an SQL function, as this one is, runs another statement than the one that commits.
+    let outer = callers.find(|frame| frame.function == inner.function);
+    IS_NESTED.set(outer.is_some_and(|outer| outer.resumes_at != inner.resumes_at));
 }
 
-/// Adds the address of a frame's function to the `Vec<usize>` at `functions`.
-unsafe extern "C" fn push_function(context: *mut c_void, functions: *mut c_void) -> c_int {
+/// Adds a frame to the `Vec<Frame>` at `frames`.
+unsafe extern "C" fn push_frame(context: *mut c_void, frames: *mut c_void) -> c_int {
     // SAFETY: the unwinder passes its context, and the pointer that `probe` gave it.
-    let (function, functions) =
-        unsafe { (_Unwind_GetRegionStart(context), &mut *functions.cast::<Vec<usize>>()) };
-    // For a frame without unwind tables, such as that of generated code, libgcc repeats the previous address.
-    if functions.last() != Some(&function) {
-        functions.push(function);
+    let (frame, frames) = unsafe {
+        let frame = Frame { function: _Unwind_GetRegionStart(context), resumes_at: _Unwind_GetIP(context) };
+        (frame, &mut *frames.cast::<Vec<Frame>>())
+    };
+    // For a frame without unwind tables, such as that of generated code, libgcc repeats the previous function.
+    if frames.last().is_none_or(|last| last.function != frame.function) {
+        frames.push(frame);
     }
-    if functions.len() < MAX_FRAMES { CONTINUE } else { STOP }
+    if frames.len() < MAX_FRAMES { CONTINUE } else { STOP }
 }

@@ -189,6 +189,7 @@ print('confirmed')
     let unseen = [
         "db.execute(insert).fetchone()",
         "cursor = db.execute(insert); db.execute('INSERT INTO t VALUES (2)'); cursor.close()",
+        "loader.create_function('f', 0, lambda: db.execute(insert).fetchone()[0]); loader.execute('SELECT f()').fetchall()",
     ];
     let test = TestCluster::start(1, &["--max-transaction-mib 1"]);
     for (pipeline, write) in ["off", "on"].into_iter().flat_map(|it| unseen.map(|write| (it, write))) {
