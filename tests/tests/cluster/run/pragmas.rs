@@ -39,6 +39,30 @@ fn a_checkpoint_that_a_reader_prevents_says_so() {
     }
 }
 
+/// The call looks like SQLite's automatic checkpoint until it requests the write lock.
+#[test]
+fn the_c_api_checkpoints_right_after_a_large_commit() {
+    if !Program::Apsw.is_available() {
+        return;
+    }
+    let script = "
+import apsw
+db = apsw.Connection('app.db')
+db.set_busy_timeout(30000)
+db.wal_autocheckpoint(0)
+db.execute('CREATE TABLE t(a)')
+for _ in range(2):
+    db.execute('INSERT INTO t VALUES (zeroblob(5000000))')
+    print(*db.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE), end=';')
+";
+    let machine = Machine::new();
+    let mut app = Command::new(Program::Apsw.path());
+    assert_eq!(
+        machine.run(&machine.app_dir("app"), &["--db", "app.db"], app.args(["-c", script])),
+        "0 0;0 0;"
+    );
+}
+
 #[test]
 fn the_file_follows_a_steady_writer() {
     check("steady_writer", Capture::Extension);

@@ -52,8 +52,12 @@ impl Connection {
             Origin::App => READER_TIMEOUT,
             // SQLite's automatic checkpoint runs after its statement has ended.
             _ if caller.is_running_pragma() => READER_TIMEOUT,
-            Origin::Unknown if wal.max_frame.0 < AUTOMATIC_FRAMES => Duration::ZERO,
-            Origin::Unknown | Origin::Automatic => return false,
+            Origin::Unknown if wal.max_frame.0 < AUTOMATIC_FRAMES || self.pipelined.is_some() => {
+                Duration::ZERO
+            }
+            // Probably automatic, so the writer doesn't wait for the node. Any other mode than PASSIVE goes on to WRITE.
+            Origin::Unknown => return true,
+            Origin::Automatic => return false,
         };
         self.checkpoint(timeout) || self.pipelined.is_none()
     }
