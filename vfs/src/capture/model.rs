@@ -4,6 +4,8 @@
 //! The oracle: a commit is replicated exactly once, with the last image of each page, or else it fails. Until it is
 //! replicated, no reader of the file can find it. No write that SQLite wouldn't make changes a published frame.
 
+#![allow(clippy::expect_used, reason = "the oracle panics")]
+
 use super::{Action, Capture, CaptureError, Commit};
 use crate::format::wal::{
     self, ByteOrder, Checksum, FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, Salts, Scan, WalHeader,
