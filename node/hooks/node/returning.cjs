@@ -15,7 +15,10 @@ function isReturning(sql) {
   return false;
 }
 
-/** For each statement that writes and returns rows, a query for the result of its `run`. */
+/** An integer, which shows whether the app reads bigints, and the result of `run` as text, which is never out of range. */
+const COUNTERS = "SELECT 0, CAST(changes() AS TEXT), CAST(last_insert_rowid() AS TEXT)";
+
+/** For each statement that writes and returns rows, a statement of `COUNTERS`. */
 const returning = new WeakMap();
 
 /**
@@ -44,16 +47,25 @@ exports.patchStatements = function patchStatements(prototype) {
   prototype.get = function get(...parameters) {
     return returning.has(this) ? all.apply(this, parameters)[0] : originalGet.apply(this, parameters);
   };
+  const setBigInts = prototype.safeIntegers ? "safeIntegers" : "setReadBigInts";
+  const originalSetBigInts = prototype[setBigInts];
   /** @param {unknown[]} parameters */
   prototype.run = function run(...parameters) {
     // better-sqlite3 knows whether a statement really has rows.
     if (!returning.has(this) || this.reader === false) return originalRun.apply(this, parameters);
-    all.apply(this, parameters);
-    const [changes, lastInsertRowid] = Object.values(originalGet.call(returning.get(this)));
-    return { changes: this.reader ? Number(changes) : changes, lastInsertRowid };
+    const readCounters = () => Object.values(originalGet.call(returning.get(this)));
+    const hasBigInts = typeof readCounters()[0] === "bigint";
+    // The driver's `run` ignores the rows, so no integer in them may be out of range.
+    originalSetBigInts.call(this, true);
+    try {
+      all.apply(this, parameters);
+    } finally {
+      originalSetBigInts.call(this, hasBigInts);
+    }
+    const [, changes, id] = readCounters();
+    const convert = hasBigInts ? BigInt : Number;
+    return { changes: this.reader ? Number(changes) : convert(changes), lastInsertRowid: convert(id) };
   };
-  const setBigInts = prototype.safeIntegers ? "safeIntegers" : "setReadBigInts";
-  const originalSetBigInts = prototype[setBigInts];
   /** @param {unknown[]} parameters */
   prototype[setBigInts] = function (...parameters) {
     if (returning.has(this)) originalSetBigInts.apply(returning.get(this), parameters);
@@ -77,7 +89,7 @@ exports.patchPrepare = function patchPrepare(connection) {
   connection.prepare = function prepare(...parameters) {
     const statement = original.apply(this, parameters);
     if (isReturning(parameters[0])) {
-      returning.set(statement, original.call(this, "SELECT changes(), last_insert_rowid()", ...parameters.slice(1)));
+      returning.set(statement, original.call(this, COUNTERS, ...parameters.slice(1)));
     }
     return statement;
   };

@@ -24,6 +24,11 @@ const big = db.prepare("INSERT INTO t VALUES (1) RETURNING a");
 (big.safeIntegers ?? big.setReadBigInts).call(big, true);
 assert.strictEqual(big.run().lastInsertRowid, BigInt(result.lastInsertRowid + 1));
 assert.equal(db.prepare("INSERT INTO t VALUES ('returning')").run().changes, 1);
+const large = db.prepare("INSERT INTO t(rowid, a) VALUES (?, 1) RETURNING rowid AS id");
+assert.strictEqual(large.run(2n ** 60n).lastInsertRowid, 2 ** 60);
+db.exec("DELETE FROM t WHERE rowid > 1e9");
+assert.strictEqual(large.get(-1).id, -1);
+db.exec("DELETE FROM t WHERE rowid < 0");
 assert.equal(db.prepare("DELETE FROM t WHERE 0 RETURNING a").get(), undefined);
 
 // A query is read row by row, whatever words it has.
