@@ -298,7 +298,9 @@ fn refusing_node(socket: &Path) {
             app.read_exact(&mut length).unwrap();
             let mut message = vec![0; proto::message_length(length, 1 << 20).unwrap()];
             app.read_exact(&mut message).unwrap();
-            let Request::Hello(hello) = Request::decode(&message).unwrap() else { panic!("{message:?}") };
+            let (Request::Hello(hello) | Request::File(_, hello)) = Request::decode(&message).unwrap() else {
+                panic!("{message:?}")
+            };
             let why = format!("it is a test that was asked for {}", hello.name);
             let refusal = Refusal::new(RefusalCode::Invalid, why);
             app.write_all(&Response::Refused(refusal).encode()).unwrap();
