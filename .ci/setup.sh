@@ -21,18 +21,15 @@ reference_age='test(the_reference_age)'
 browser='test(/^console::/)'
 sqlite_suites='test(/^(conformance|testfixture|versions)::/)'
 plain_tests="not ($languages | $real_stores | $reference_age | $browser | $sqlite_suites)"
-# Each released commit takes minutes to build.
-newest_release=6f477f4
-upgrades='test(/from_[0-9a-f]{7}::/)'
-older_releases="($upgrades - test(from_$newest_release::))"
+newest_release=6d64f2b
 slow_tests="($(sed -nE 's/^[^#].*/test(=&)/p' tests/slow.txt | paste --serial --delimiters '|'))"
-merge_tests="(($plain_tests) - $older_releases - $slow_tests)"
-# These tests build the released commits, which other ones then find.
+merge_tests="(($plain_tests) - $slow_tests)"
+# This test builds the previous release, which other ones then find.
 builders='test(an_app_with_the_released_extension)'
 
 build_newest_release() {
     step "the newest release's programs"
-    run tests/all --filterset "$builders - $older_releases"
+    run tests/all --filterset "$builders"
 }
 
 # Installs missing packages. Each line of the input has a package, and a command that shows that it is there.

@@ -1,4 +1,4 @@
-# Installs nextest and builds the programs, for tests/all and tests/previous/run.
+# Installs nextest and builds the programs, for tests/all.
 
 # Python packages: hosts of SQLite, clients of rqlite, and the test runner.
 venv=$(realpath -m target/venv)

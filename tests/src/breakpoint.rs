@@ -1,8 +1,7 @@
 //! Stops an app at a fault point instead of killing it there, so that a test can act at an exact step of a commit and
 //! then let the app continue by SIGCONT.
 //!
-//! At a fault point the extension sends SIGKILL to its own process. A preloaded library turns that into SIGSTOP, which
-//! works with the extensions of released builds, too.
+//! At a fault point the extension sends SIGKILL to its own process. A preloaded library turns that into SIGSTOP.
 
 use crate::programs;
 use crate::toolchains::run_step;

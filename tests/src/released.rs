@@ -1,10 +1,11 @@
-//! The released programs. Their files on disk must stay readable, and they must interoperate with the current build.
+//! The programs of the previous release, which must interoperate with the current build.
 //!
 //! They are built from this repository's own history, once, under `target/released`, with the crates from elsewhere that
 //! today's build has compiled: by today's lock file and profiles, and with the features that today's programs have turned
 //! on. So little but the workspace's own crates is left to compile. A release keeps only its own SQLite and openraft.
 //! When the programs are there, what they were built from and with is deleted.
 
+use crate::crash::have_app;
 use crate::hosts::skip;
 use crate::toolchains::{cargo, run_step};
 use crate::{Programs, programs};
@@ -13,81 +14,50 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::OnceLock;
 
-/// The released commits, oldest first.
-const COMMITS: [&str; 8] = [
-    "427364ea24b0bc75f35799104527814edddb4779",
-    "67ea524c6c53325ac0007b1b812f998dee1c8db5",
-    "ed28026b051df948d29977a6ae829f2d6028c389",
-    "8ade02ed725e3c5d6437d9427439986e7d925cde",
-    "5fdd0aa717d06bcf7dce8acbd401562ae5eee003",
-    "69c83933e304fecf49acdf16d2a9f537ce3b1f2f",
-    "7c38fc1ace7832686a27084dd4d5b1542d9b35b3",
-    "6f477f41bab495f0818eeb88a465e8a26321ed23",
-];
-
-/// Runs functions that take [`Programs`] as tests, in a module `from_COMMIT` for each released commit. `.ci/setup.sh`
-/// selects tests by these names.
-#[macro_export]
-macro_rules! for_each_release {
-    ($($test:ident),+) => {
-        $crate::for_each_release!(from_427364e = "427364e": $($test),+);
-        $crate::for_each_release!(but the first: $($test),+);
-    };
-    (but the first: $($test:ident),+) => {
-        $crate::for_each_release!(from_67ea524 = "67ea524": $($test),+);
-        $crate::for_each_release!(from_ed28026 = "ed28026": $($test),+);
-        $crate::for_each_release!(from_8ade02e = "8ade02e": $($test),+);
-        $crate::for_each_release!(with files: $($test),+);
-    };
-    (with files: $($test:ident),+) => {
-        $crate::for_each_release!(from_5fdd0aa = "5fdd0aa": $($test),+);
-        $crate::for_each_release!(from_69c8393 = "69c8393": $($test),+);
-        $crate::for_each_release!(from_7c38fc1 = "7c38fc1": $($test),+);
-        $crate::for_each_release!(from_6f477f4 = "6f477f4": $($test),+);
-    };
-    ($module:ident = $commit:literal: $($test:ident),+) => {
-        mod $module {
-            $(#[test]
-            fn $test() {
-                if let Some(released) = $crate::released::released($commit).filter(|_| $crate::crash::have_app()) {
-                    super::$test(&released);
-                }
-            })+
-        }
-    };
-}
+/// The commit of the previous release.
+pub const PREVIOUS: &str = "6d64f2b4290fb46cde8290c2d4717b5c9db68031";
 
 /// Whether a release keeps the version of this crate that it was released with.
 fn is_kept(name: &str) -> bool {
     name.starts_with("openraft") || ["quorum-set", "rusqlite", "libsqlite3-sys"].contains(&name)
 }
 
-/// The programs of the released commit whose hash begins with `prefix`, with the fault points of the end-to-end
-/// tests. If the repository lacks that commit, as a source archive or a shallow clone does, prints why and returns
-/// `None`; with `CI=true` that is a failure.
-pub fn released(prefix: &str) -> Option<Programs> {
-    let at = COMMITS.iter().position(|commit| commit.starts_with(prefix));
-    let at = at.unwrap_or_else(|| panic!("{prefix} is not a released commit"));
-    assert!(
-        at + 1 == COMMITS.len() || std::env::var_os("QUIRE_NEWEST_RELEASE").is_none(),
-        ".ci/run builds only the newest release: define this test with for_each_release!, and check `newest_release` \
-         in .ci/setup.sh"
-    );
-    build(COMMITS[at]).unwrap()
+/// The programs of the previous release, with the fault points of the end-to-end tests. `None`, for a test to skip, if
+/// this machine lacks their commit or what the tests' apps need.
+pub fn previous() -> Option<&'static Programs> {
+    static PROGRAMS: OnceLock<Option<Programs>> = OnceLock::new();
+    PROGRAMS.get_or_init(|| (have_app() && have_previous_commit()).then(|| build().unwrap())).as_ref()
 }
 
-fn build(commit: &str) -> io::Result<Option<Programs>> {
+/// Whether the repository has that commit, which a source archive or a shallow clone lacks. With `CI=true` it must have.
+pub fn have_previous_commit() -> bool {
+    let is_there = git().args(["cat-file", "-e", PREVIOUS]).output().is_ok_and(|it| it.status.success());
+    if !is_there {
+        skip(&format!("commit {PREVIOUS} isn't in this repository's history: git fetch --unshallow"));
+    }
+    is_there
+}
+
+/// Puts the previous release's files in a directory.
+pub fn check_out(directory: &Path) -> anyhow::Result<()> {
+    let archive = tempfile::NamedTempFile::new()?;
+    run_step(git().args(["archive", "--format=tar", "-o"]).arg(archive.path()).arg(PREVIOUS))?;
+    run_step(Command::new("tar").arg("-xf").arg(archive.path()).arg("-C").arg(directory))
+}
+
+fn build() -> io::Result<Programs> {
     // Such as `target/debug`.
     let today = programs().quire.parent().unwrap();
-    let home = today.with_file_name("released").join(commit).join(today.file_name().unwrap());
+    let home = today.with_file_name("released").join(PREVIOUS).join(today.file_name().unwrap());
     std::fs::create_dir_all(&home)?;
     // Another test may be building them.
     let turn = File::create(home.join("lock"))?;
     turn.lock()?;
     let built = Programs { quire: home.join("quire"), extension: home.join("libquire_vfs.so") };
     if built.quire.exists() && built.extension.exists() {
-        return Ok(Some(built));
+        return Ok(built);
     }
     let scratch = home.join("build");
     let (source, target) = (scratch.join("source"), scratch.join("target"));
@@ -95,11 +65,7 @@ fn build(commit: &str) -> io::Result<Option<Programs>> {
         std::fs::remove_dir_all(&scratch)?;
     }
     std::fs::create_dir_all(&source)?;
-    if !git().args(["cat-file", "-e", commit]).output()?.status.success() {
-        skip(&format!("commit {commit} isn't in this repository's history: git fetch --unshallow"));
-        return Ok(None);
-    }
-    check_out(commit, &source).map_err(io::Error::other)?;
+    check_out(&source).map_err(io::Error::other)?;
     let profile = target.join(today.file_name().unwrap());
     take_dependencies(today, &profile)?;
     build_as_today(&source)?;
@@ -126,7 +92,7 @@ fn build(commit: &str) -> io::Result<Option<Programs>> {
         std::fs::rename(profile.join(program.file_name().unwrap()), program)?;
     }
     std::fs::remove_dir_all(&scratch)?;
-    Ok(Some(built))
+    Ok(built)
 }
 
 fn git() -> Command {
@@ -134,13 +100,6 @@ fn git() -> Command {
     // A checkout that belongs to another user, as in containers, is this one all the same.
     git.args(["-c", "safe.directory=*", "-C"]).arg(crate::package_file(".."));
     git
-}
-
-/// Puts the commit's files in a directory.
-fn check_out(commit: &str, directory: &Path) -> anyhow::Result<()> {
-    let archive = directory.with_extension("tar");
-    run_step(git().args(["archive", "--format=tar", "-o"]).arg(&archive).arg(commit))?;
-    run_step(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(directory))
 }
 
 /// Has cargo choose the versions, features and profiles of today for the crates of a commit.

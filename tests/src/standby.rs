@@ -29,13 +29,8 @@ pub fn files_state(databases: &Path) -> Option<PathBuf> {
 impl Standby {
     /// Starts one for an app whose database is `app.db`.
     pub fn start(node: &LocalNode, arguments: &[&str], app: &[&str]) -> Standby {
-        Standby::start_program(&programs().quire, node, arguments, app)
-    }
-
-    /// The same with another version of `quire`.
-    pub fn start_program(quire: &Path, node: &LocalNode, arguments: &[&str], app: &[&str]) -> Standby {
         let flags = [&["--single=counter", "--db", "app.db", "--stop-timeout", "1"], arguments].concat();
-        Standby::with_flags(quire, node, &flags, app)
+        Standby::with_flags(&programs().quire, node, &flags, app)
     }
 
     /// Starts any `quire run`, with this program and only these flags.

@@ -1,11 +1,11 @@
 //! `cargo run --profile quick --bin chaos -- OPTIONS` runs a long chaos test; see tests/README.md.
 //! Exits with 1 on any violation.
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "test support")]
+#![allow(clippy::unwrap_used, reason = "test support")]
 
 use anyhow::Context as _;
 use quire_tests::chaos::run::{Config, run};
 use quire_tests::chaos::{ephemeral, single, wipes};
-use quire_tests::released::released;
+use quire_tests::released::previous;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ fn main() -> ExitCode {
     let mut config = Config { seed: clock, duration: Duration::from_secs(600), nodes: 3 };
     let mut args = std::env::args().skip(1).peekable();
     let is_single = args.next_if_eq("--single").is_some();
-    let from = args.next_if(|flag| is_single && flag == "--from").map(|_| args.next().expect("a commit"));
+    let is_upgrade = is_single && args.next_if_eq("--upgrade").is_some();
     let has_wipes = !is_single && args.next_if_eq("--wipes").is_some();
     let is_pair = !is_single && !has_wipes && args.next_if_eq("--pair").is_some();
     let is_ephemeral = !is_single && !has_wipes && !is_pair && args.next_if_eq("--ephemeral").is_some();
@@ -26,14 +26,14 @@ fn main() -> ExitCode {
             ("--nodes", Some(nodes @ 1..=9)) if !is_pair && !is_ephemeral => config.nodes = nodes,
             _ => {
                 eprintln!(
-                    "usage: chaos [--single [--from COMMIT] | --pair | --wipes | --ephemeral] [--seed S] [--minutes M] [--nodes N]"
+                    "usage: chaos [--single [--upgrade] | --pair | --wipes | --ephemeral] [--seed S] [--minutes M] [--nodes N]"
                 );
                 return ExitCode::from(2);
             }
         }
     }
-    let report = if let Some(commit) = from {
-        run_upgrades(&mut config, &commit)
+    let report = if is_upgrade {
+        run_upgrades(&mut config)
     } else if is_single {
         single::run(&config).map(|report| (report.to_string(), report.violations.is_empty()))
     } else if is_pair {
@@ -60,11 +60,11 @@ fn main() -> ExitCode {
 
 /// Upgrades one new cluster after another, with consecutive seeds, until the time is over or one has a violation.
 /// Returns the last report, and whether all have passed.
-fn run_upgrades(config: &mut Config, commit: &str) -> anyhow::Result<(String, bool)> {
-    let released = released(commit).context("that release can't be built")?;
+fn run_upgrades(config: &mut Config) -> anyhow::Result<(String, bool)> {
+    let released = previous().context("the previous release can't be built")?;
     let began = Instant::now();
     loop {
-        let report = single::run_upgrade(config, &released)?;
+        let report = single::run_upgrade(config, released)?;
         if !report.violations.is_empty() || began.elapsed() >= config.duration {
             return Ok((report.to_string(), report.violations.is_empty()));
         }

@@ -9,7 +9,7 @@ use quire_tests::chaos::single::starts::{Defect, Event, Image, Scenario, Scope};
 use quire_tests::chaos::verdict::Observers;
 use quire_tests::chaos::{ephemeral, single, wipes};
 use quire_tests::crash::have_app;
-use quire_tests::{Programs, for_each_release};
+use quire_tests::released::previous;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -98,9 +98,9 @@ fn a_pair_with_a_witness_has_one_writer() {
     assert!(report.violations.is_empty(), "replay with SEED={seed}");
 }
 
-for_each_release!(with files: an_app_is_upgraded_under_faults);
-
-fn an_app_is_upgraded_under_faults(released: &Programs) {
+#[test]
+fn an_app_is_upgraded_under_faults() {
+    let Some(released) = previous() else { return };
     let seed = quire_raft::rng::seed();
     let report = single::run_upgrade(&Config { seed, duration: Duration::ZERO, nodes: 3 }, released).unwrap();
     println!("{report}");

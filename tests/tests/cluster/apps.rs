@@ -17,7 +17,7 @@ use quire_tests::hosts::stock;
 use quire_tests::http::{self, get};
 use quire_tests::standby::Standby;
 use quire_tests::toolchains::ProgramGroup;
-use quire_tests::{Programs, StopOnDrop, for_each_release, is_long, programs, retry, scaled_timeout};
+use quire_tests::{StopOnDrop, is_long, programs, retry, scaled_timeout};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs;
@@ -849,24 +849,4 @@ fn a_one_off_command_is_told_whether_its_files_count() {
     assert!(!active.contains("this machine only") && !active.contains("is a standby"), "{active}");
     assert!(standby.contains("this machine is a standby of site"), "{standby}");
     site.wait("the active machine's file", || site.file(2, "data/from1").exists());
-}
-
-for_each_release!(from_5fdd0aa = "5fdd0aa": an_earlier_command_contends_for_the_claim_and_is_reported);
-
-fn an_earlier_command_contends_for_the_claim_and_is_reported(released: &Programs) {
-    let mut site = Site::new(3);
-    let flags = ["--single", "--db", "shop.sqlite"];
-    site.commands.insert(1, Standby::with_flags(&released.quire, site.test.node(1), &flags, IDLE));
-    site.expect(
-        "warning",
-        "another version of Quire than its node 1",
-        json!({ "name": "shop", "node": "1" }),
-    );
-    let mut changed = site.spawn(2, &["--single", "--db", "new.db", "--db", "shop.sqlite"], IDLE);
-    assert!(!changed.child.wait().unwrap().success() && changed.stderr_text().contains("with --single=shop"));
-    site.start(2, &flags, IDLE);
-    site.expect("warning", "", json!({ "node": "1", "ready": ["2"] }));
-    assert!(quire_fails(&site.app_command(&["move", "shop"])).contains("earlier version"));
-    site.end(1, Signal::SIGTERM);
-    site.expect("ok", "", json!({ "state": "running", "node": "2" }));
 }

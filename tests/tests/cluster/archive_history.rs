@@ -9,7 +9,7 @@ use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::{Host, Program, stock};
 use quire_tests::http::{get, post, request, snapshot};
-use quire_tests::{Programs, for_each_release, programs};
+use quire_tests::programs;
 use serde_json::{Value, json};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -1029,27 +1029,6 @@ fn the_original_reclaims_its_archive_after_a_crashed_takeover() {
     original.start_node(1);
     site.wait_recorded(&original, write(&original, "main", 3));
     assert_eq!(site.rows(&[]), "1,2,3");
-}
-
-for_each_release!(but the first: archives_of_released_versions_are_restored_and_continued);
-
-fn archives_of_released_versions_are_restored_and_continued(old: &Programs) {
-    let site = Site::new();
-    let mut test = TestCluster::prepare(1, &["--archive", &site.url()]);
-    let new = std::mem::replace(&mut test.node_mut(1).program, old.quire.clone());
-    test.cluster.start().unwrap();
-    let entry = write(&test, "main", 1);
-    test.wait("the archive's record", || site.record()["index"].as_u64() >= Some(entry));
-    lose_disk(&mut test, 1);
-    test.node_mut(1).program = new;
-    test.node_mut(1).flags.push(TAKEOVER.into());
-    test.start_node(1);
-    assert_eq!(read(&test, 1, "main"), "1");
-    site.wait_recorded(&test, write(&test, "main", 2));
-    assert_eq!(
-        (site.rows(&[]), site.rows(&["--at", &entry.to_string()])),
-        ("1,2".to_owned(), "1".to_owned())
-    );
 }
 
 /// Regression: a write that the previous owner had retried removed the new epoch, and the restored cluster stopped

@@ -1,7 +1,6 @@
 //! Restore, fork and drop destroy only what they were allowed to, whatever commits meanwhile and whichever node lags.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
-use quire_tests::Programs;
 use quire_tests::admin::{quire_fails, quire_json};
 use quire_tests::cluster::TestCluster;
 use quire_tests::crash::{DATABASE, Fixture, have_app};
@@ -99,17 +98,6 @@ fn assert_drops_only_if_empty(test: &TestCluster, node: u64) {
 fn the_leader_checks_that_a_database_to_drop_is_empty() {
     let test = TestCluster::start(3, &["--leader manual"]);
     assert_drops_only_if_empty(&test, test.followers()[0]);
-}
-
-quire_tests::for_each_release!(from_8ade02e = "8ade02e": drops_and_loads_work_under_a_released_leader);
-
-fn drops_and_loads_work_under_a_released_leader(old: &Programs) {
-    let mut test = TestCluster::prepare(3, &["--leader manual"]);
-    test.node_mut(1).program.clone_from(&old.quire);
-    test.cluster.start().unwrap();
-    test.make_leader(1);
-    assert_drops_only_if_empty(&test, 2);
-    quire_json(&["restore", &backup(&test), "--db", "new", "--http-addr", &test.node(2).http]);
 }
 
 /// Regression: all commits in the directory failed, on all nodes, until the app continued.

@@ -78,17 +78,6 @@ fn newest_total(test: &TestCluster) -> String {
     serde_json::from_str::<serde_json::Value>(&response).unwrap()["results"][0]["values"][0][0].to_string()
 }
 
-quire_tests::for_each_release!(from_8ade02e = "8ade02e": a_deposed_leader_refuses_an_extension_that_cannot_confirm);
-
-fn a_deposed_leader_refuses_an_extension_that_cannot_confirm(released: &quire_tests::Programs) {
-    let Some(fixture) = with_a_stubborn_leader() else { return };
-    let mut app = fixture.app_with_extension(&released.extension, 1);
-    depose(&fixture, "UPDATE total SET n = 1");
-    app.rows("PRAGMA busy_timeout = 0").unwrap();
-    assert!(app.rows(RESET).unwrap_err().contains("locked"));
-    assert_eq!(newest_total(&fixture.test), "1");
-}
-
 /// Regression: each of these writes was acknowledged, and had no effect.
 #[test]
 fn a_deposed_leader_acknowledges_no_write_that_changes_nothing() {

@@ -7,11 +7,11 @@ use quire_node_archive::format::chain::File;
 use quire_node_archive::key::{ArchiveKeys, KEY_VARIABLE};
 use quire_node_archive::store::{Archive, ArchiveManifest};
 use quire_tests::admin::quire;
-use quire_tests::cluster::{Members as _, NodeState as _, TestCluster};
+use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::{skip, stock};
 use quire_tests::http::{get, ok, post};
+use quire_tests::programs;
 use quire_tests::toolchains::require;
-use quire_tests::{Programs, for_each_release, programs};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -276,22 +276,6 @@ fn encryption_is_turned_on_and_rotated_once_all_members_have_the_key() {
     assert!(!third.path().exists());
     config(&["unset", "archive"]).unwrap();
     set_plain().unwrap();
-}
-
-for_each_release!(from_67ea524 = "67ea524": a_released_node_is_no_member_of_a_cluster_with_an_encrypted_archive);
-for_each_release!(from_7c38fc1 = "7c38fc1": a_released_node_is_no_member_of_a_cluster_with_an_encrypted_archive);
-
-fn a_released_node_is_no_member_of_a_cluster_with_an_encrypted_archive(released: &Programs) {
-    let (site, key) = (Site::new(), new_key());
-    let mut test = start(1, &key, &["--archive", &site.url()]);
-    site.wait_recorded(&test, write(&test, "main", 1));
-    let old = test.cluster.add().unwrap();
-    test.node_mut(old).program.clone_from(&released.quire);
-    test.node_mut(old).set_flags(&[]);
-    test.start_node(old);
-    test.wait("the refusal", || test.node(old).log().contains("has an encrypted archive"));
-    assert_eq!(test.node(1).voters(), Some(vec![1]));
-    test.cluster.forget(old).unwrap();
 }
 
 /// The cluster of `archive-3.tar.xz` inserted 1, 2 and 3, and dropped the database `gone`.

@@ -11,11 +11,9 @@ use quire_tests::archive::location;
 use quire_tests::chaos::ephemeral::{Container, Platform};
 use quire_tests::chaos::store::{Store, set_faults};
 use quire_tests::cluster::{TestCluster, unique_loopback_address};
+use quire_tests::released::previous;
 use quire_tests::toolchains::run_step;
-use quire_tests::{
-    KillOnDrop, MAX_SCALED_TIMEOUT, Programs, admin, breakpoint, for_each_release, http, is_long, poll,
-    seaweedfs, wait,
-};
+use quire_tests::{KillOnDrop, MAX_SCALED_TIMEOUT, admin, breakpoint, http, is_long, poll, seaweedfs, wait};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -458,7 +456,9 @@ fn the_flag_is_refused_without_an_archive_or_with_other_members() {
     assert!(String::from_utf8_lossy(&unset.stderr).contains("keeps its archive"), "{unset:?}");
 }
 
-fn a_release_restores_an_archive_that_was_handed_over(released: &Programs) {
+#[test]
+fn a_release_restores_an_archive_that_was_handed_over() {
+    let Some(released) = previous() else { return };
     let dir = tempfile::tempdir().unwrap();
     let archive = dir.path().join("archive");
     let (mut old, mut new) = (lone_node(&archive, "--ephemeral"), lone_node(&archive, "--ephemeral"));
@@ -474,5 +474,3 @@ fn a_release_restores_an_archive_that_was_handed_over(released: &Programs) {
         .unwrap();
     assert_eq!(quire_tests::hosts::rows(&file, "SELECT count(*) FROM t"), ["2"]);
 }
-
-for_each_release!(from_6f477f4 = "6f477f4": a_release_restores_an_archive_that_was_handed_over);

@@ -5,7 +5,6 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use nix::sys::signal::Signal;
-use quire_tests::Programs;
 use quire_tests::admin::quire_json;
 use quire_tests::chaos::links::Link;
 use quire_tests::chaos::net::Network;
@@ -13,6 +12,7 @@ use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{App, DATABASE, Fixture, have_app};
 use quire_tests::hosts::rows;
 use quire_tests::http::{connect, get, ok, send};
+use quire_tests::released::previous;
 use quire_tests::{breakpoint, scaled_timeout};
 use serde_json::Value;
 use std::time::{Duration, Instant};
@@ -313,9 +313,9 @@ fn an_open_transaction_on_a_distant_read_replica_commits() {
     }
 }
 
-quire_tests::for_each_release!(from_8ade02e = "8ade02e": an_open_transaction_of_a_released_extension_commits);
-
-fn an_open_transaction_of_a_released_extension_commits(released: &Programs) {
+#[test]
+fn an_open_transaction_of_a_released_extension_commits() {
+    let Some(released) = previous() else { return };
     for_each_change(|round| {
         commit_after_the_change(round, round.fixture.app_with_extension(&released.extension, round.holder));
     });

@@ -10,7 +10,7 @@ use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster, unique_loopback_address};
 use quire_tests::http::{get, post};
 use quire_tests::standby::{Standby, files_state};
-use quire_tests::{KillOnDrop, Programs, programs};
+use quire_tests::{KillOnDrop, programs};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs;
@@ -91,11 +91,7 @@ impl Site {
     }
 
     fn start(&mut self, node: u64) {
-        self.start_program(&programs().quire, node);
-    }
-
-    fn start_program(&mut self, quire: &Path, node: u64) {
-        self.start_command(Command::new(quire), node);
+        self.start_command(Command::new(&programs().quire), node);
     }
 
     fn start_command(&mut self, quire: Command, node: u64) {
@@ -865,88 +861,4 @@ fn the_status_names_the_lock_files_of_an_app_that_fails_to_start() {
     let app = ["sh", "-c", "test ! -e data/server.pid"];
     site.commands.insert(1, Standby::start(site.test.node(1), &["--files", "data"], &app));
     site.wait("the advice", || site.status().contains("data/server.pid. If they make it fail, add --ignore"));
-}
-
-quire_tests::for_each_release!(
-    from_5fdd0aa = "5fdd0aa": commands_are_upgraded_one_by_one,
-    lock_files_stay_excluded_after_the_conversion,
-    an_old_standby_never_starts_on_converted_files
-);
-
-/// Regression: they were replicated, and kept the app from starting after a failover.
-fn lock_files_stay_excluded_after_the_conversion(released: &Programs) {
-    let mut site = Site::new(1, &[]);
-    site.flags = vec!["--ignore", "!yarn.lock"];
-    site.start_program(&released.quire, 1);
-    site.wait_active(1);
-    site.run(1, "put('server.lock', 'old'); put('yarn.lock', 'old'); commit()");
-    for start in ["converting", "converted"] {
-        site.stop(1);
-        site.start_active(1);
-        site.run(1, &format!("put('server.pid', '1'); put('yarn.lock', '{start}'); commit()"));
-        let stored = ["server.lock", "server.pid", "yarn.lock"].map(|name| site.stored(name));
-        assert_eq!(stored, [Value::Null, Value::Null, start.into()]);
-        site.wait("the list", || {
-            let status = site.status();
-            status.contains("is healthy") && status.matches(": excluded by its name").count() == 2
-        });
-    }
-}
-
-fn an_old_standby_never_starts_on_converted_files(released: &Programs) {
-    let mut site = Site::new(2, &[]);
-    site.start_program(&released.quire, 1);
-    site.wait_active(1);
-    site.start(2);
-    site.stop(1);
-    site.wait_active(2);
-    site.start_program(&released.quire, 1);
-    site.run(2, "put('new', 'new'); commit()");
-    site.wait("the advice", || {
-        site.status().contains("needs a newer Quire on node 1, and has no standby left")
-    });
-    site.stop(2);
-    site.wait("the refusal", || site.commands[&1].stderr_text().contains("the app can't start"));
-    assert_eq!(site.commands[&1].app(), []);
-    site.stop(1);
-    site.start_active(1);
-    site.run(1, "assert open('new').read() == 'new'");
-    assert_eq!(site.set_aside(1), [""; 0]);
-}
-
-fn commands_are_upgraded_one_by_one(released: &Programs) {
-    let mut site = Site::new(3, &[]);
-    site.start_program(&released.quire, 1);
-    site.wait_active(1);
-    site.start_program(&released.quire, 2);
-    site.start(3);
-    site.run(1, "os.mkdir('d'); put('d/large', os.urandom(400_000).hex()); put('gone', 'x'); commit()");
-    site.wait("the standbys", || site.status().matches("ready to take over").count() == 2);
-    site.run(1, "os.rename('d', 'e'); os.remove('gone'); put('server.log', 'skipped'); commit()");
-    let large = fs::read_to_string(site.data(1).join("e/large")).unwrap();
-    let has_files = |site: &Site, node| {
-        fs::read_to_string(site.data(node).join("e/large")).is_ok_and(|it| it == large)
-            && !site.data(node).join("gone").exists()
-    };
-    site.wait("format 1 to be followed", || has_files(&site, 2) && has_files(&site, 3));
-    site.stop(3);
-    site.stop(2);
-    site.stop(1);
-    site.put(1, "late", "only here");
-    site.start_active(1);
-    site.start_program(&released.quire, 2);
-    site.run(1, "put('new', 'new'); commit()");
-    site.wait("the request to upgrade", || site.commands[&2].stderr_text().contains("or upgrade"));
-    assert!(has_files(&site, 2));
-    site.stop(2);
-    site.start(2);
-    site.start(3);
-    site.wait("the standbys", || {
-        [2, 3].iter().all(|node| listing(&site.data(*node)) == listing(&site.data(1)))
-    });
-    site.wait("the split", || site.stored("e/large") == large);
-    assert_eq!([site.stored("server.log"), site.stored("late")], ["skipped", "only here"]);
-    assert!(
-        (1..=3).all(|node| site.set_aside(node).is_empty() && !site.data(node).join(".quire-files").exists())
-    );
 }

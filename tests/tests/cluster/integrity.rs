@@ -18,11 +18,11 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 
 /// Small parts, and no timeout that ends the turn of a stopped app.
-pub(crate) const FLAGS: &[&str] = &["--part-kib 64 --commit-timeout-ms 120000 --stopped-timeout-ms 600000"];
+const FLAGS: &[&str] = &["--part-kib 64 --commit-timeout-ms 120000 --stopped-timeout-ms 600000"];
 /// The log is purged as soon as nothing needs it.
 const SHORT_LOG: &str = "--log-segment-mib 1 --log-retain-mib 0 --checkpoint-mib 1";
 /// Rows of the large transaction, 40 kB each.
-pub(crate) const ROWS: u64 = 12;
+const ROWS: u64 = 12;
 /// How many of its parts are in the log when its app stops.
 const PARTS: u64 = 3;
 
@@ -32,7 +32,7 @@ fn start(flags: &[&str]) -> Fixture {
     fixture
 }
 
-pub(crate) fn create_table(fixture: &Fixture) {
+fn create_table(fixture: &Fixture) {
     execute(fixture, DATABASE, "CREATE TABLE big(body BLOB)");
     fixture.test.wait_applied(DATABASE);
 }
@@ -52,11 +52,11 @@ fn running(fixture: &Fixture) -> Vec<u64> {
 }
 
 /// A large transaction whose app is stopped between two parts.
-pub(crate) struct LargeCommit(App);
+struct LargeCommit(App);
 
 impl LargeCommit {
     /// Returns once every replica that isn't fenced has the first parts.
-    pub(crate) fn begin(fixture: &Fixture, node: u64) -> LargeCommit {
+    fn begin(fixture: &Fixture, node: u64) -> LargeCommit {
         let insert = format!(
             "INSERT INTO big WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {ROWS}) \
              SELECT randomblob(40000) FROM n"
@@ -74,7 +74,7 @@ impl LargeCommit {
     }
 
     /// Lets the app continue; its commit must be acknowledged.
-    pub(crate) fn finish(mut self) {
+    fn finish(mut self) {
         self.0.signal(Signal::SIGCONT);
         assert_eq!(self.0.wait_for(&["done", "failed"]), "done");
         self.0.quit();
@@ -82,7 +82,7 @@ impl LargeCommit {
 }
 
 /// Rows of the large transaction, by the first linearizable read that a node doesn't refuse.
-pub(crate) fn large_rows(fixture: &Fixture, node: u64) -> u64 {
+fn large_rows(fixture: &Fixture, node: u64) -> u64 {
     let count = retry(|| {
         let path = format!("/db/query?db={DATABASE}&level=linearizable");
         let response = post(&fixture.test.node(node).http, &path, r#"["SELECT count(*) FROM big"]"#);
@@ -94,7 +94,7 @@ pub(crate) fn large_rows(fixture: &Fixture, node: u64) -> u64 {
 
 /// Asserts that every node has the large transaction, and that all replicas are identical. Writes nothing to the
 /// database.
-pub(crate) fn assert_everywhere(fixture: &Fixture) {
+fn assert_everywhere(fixture: &Fixture) {
     for node in running(fixture) {
         assert_eq!(large_rows(fixture, node), ROWS, "node {node}\n{}", fixture.test.cluster.logs(15));
     }
@@ -102,14 +102,14 @@ pub(crate) fn assert_everywhere(fixture: &Fixture) {
 }
 
 /// Removes the wal-index of a running node, and waits until the database is open with new files.
-pub(crate) fn remove_wal_index(fixture: &Fixture, node: u64) {
+fn remove_wal_index(fixture: &Fixture, node: u64) {
     let index = fixture.test.node(node).database(DATABASE).with_extension("db-shm");
     std::fs::remove_file(&index).unwrap();
     fixture.test.wait("new files", || index.exists() && status(fixture, node)["index"].is_u64());
 }
 
 /// Transfers leadership to a node, and commits twice through its replica.
-pub(crate) fn lead_and_write(fixture: &Fixture, node: u64) {
+fn lead_and_write(fixture: &Fixture, node: u64) {
     fixture.test.make_leader(node);
     let mut app = fixture.app(node);
     for _ in 0..2 {

@@ -3,7 +3,6 @@
 
 use crate::archive_history::{Site, write};
 use nix::sys::signal::Signal;
-use quire_tests::Programs;
 use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::cluster::{
     Members as _, NodeState as _, QUICK_ELECTIONS, TestCluster, unique_loopback_address,
@@ -475,31 +474,4 @@ fn the_last_member_restarts_after_a_rotation_has_locked_out_the_node_that_it_joi
     test.kill(2);
     test.start_node(2);
     assert_eq!(rows(&test, 2), "1");
-}
-
-quire_tests::for_each_release!(from_8ade02e = "8ade02e": a_vote_that_a_released_version_has_lent_is_returned_and_the_cluster_gets_an_incarnation);
-
-/// Node 1 has no `--join`, so only the marker says that it wants its vote back.
-fn a_vote_that_a_released_version_has_lent_is_returned_and_the_cluster_gets_an_incarnation(
-    released: &Programs,
-) {
-    let mut test = TestCluster::prepare(2, &[]);
-    test.cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&released.quire));
-    test.cluster.start().unwrap();
-    write(&test, "main", 1);
-    for id in [1, 2] {
-        test.stop(id);
-        let marker = test.node(id).dir.join("vote-lent");
-        assert!(marker.exists());
-        test.node_mut(id).program.clone_from(&programs().quire);
-        test.start_node(id);
-        test.wait_voters(&[1, 2]);
-        assert!(!marker.exists());
-    }
-    let incarnation = |id| {
-        let state = std::fs::read(test.node(id).dir.join("state")).unwrap();
-        serde_json::from_slice::<Value>(&state).unwrap()["incarnation"].as_u64()
-    };
-    test.wait("one incarnation", || incarnation(1) > Some(0) && incarnation(1) == incarnation(2));
-    test.cluster.forget(2).unwrap();
 }

@@ -7,25 +7,20 @@
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quire_node_apps::RunReport;
-use quire_node_core::settings::SettingChange;
 use quire_node_engine::cluster::{PeerRequest, leases};
 use quire_raft::{
     AppliedState, Bulk, ClusterKey, Committed, Message, NodeId, Peer, Raft, RaftConfig, RequestError,
     RequestHandler, StateMachine,
 };
 use quire_tests::cluster::TestCluster;
+use quire_tests::released::previous;
 use quire_tests::samples::samples;
-use quire_tests::{Programs, for_each_release, scaled_timeout};
+use quire_tests::{Programs, scaled_timeout};
 use quire_vfs::gate::proto::{Request, Response};
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-
-for_each_release!(
-    a_released_node_decodes_all_requests_of_nodes,
-    a_released_node_decodes_all_reports_of_commands
-);
 
 fn start(released: &Programs) -> TestCluster {
     let mut test = TestCluster::prepare(1, &[]);
@@ -35,8 +30,9 @@ fn start(released: &Programs) -> TestCluster {
 }
 
 /// The sender is no member, so the node refuses most requests once it has decoded them.
-#[tokio::main(flavor = "current_thread")]
-async fn a_released_node_decodes_all_requests_of_nodes(released: &Programs) {
+#[tokio::test]
+async fn a_released_node_decodes_all_requests_of_nodes() {
+    let Some(released) = previous() else { return };
     let test = start(released);
     let key = ClusterKey::load(test.dir.path().join("cluster.key")).unwrap();
     let (dir, address) = (test.dir.path().join("sender"), "127.0.0.1:0".parse().unwrap());
@@ -70,15 +66,6 @@ async fn a_released_node_decodes_all_requests_of_nodes(released: &Programs) {
         assert_eq!(is_known, is_variant_known, "a field of this request needs a fallback: {text}");
     }
     assert!(known.values().any(|is_known| *is_known));
-    // A node that doesn't know the witness could decode that setting, and would store it unchecked.
-    let knows_witness = known[&(std::mem::discriminant(&PeerRequest::Witness { node_id: 9 }), None)];
-    for change in [
-        SettingChange::Set { key: "witness".into(), value: Some("on".into()) },
-        SettingChange::Default { key: "witness".into(), value: "on".into() },
-    ] {
-        let response = PeerRequest::Configure(change).send_by(send).await;
-        assert_eq!(was_sent("the setting `witness`", response), knows_witness);
-    }
     for (bytes, message) in lease_requests() {
         was_sent(&format!("the lease request {bytes:?}"), send(message).await);
     }
@@ -97,7 +84,9 @@ fn lease_requests() -> BTreeMap<Vec<u8>, Message> {
 }
 
 /// A node closes the connection of a report that it can't decode.
-fn a_released_node_decodes_all_reports_of_commands(released: &Programs) {
+#[test]
+fn a_released_node_decodes_all_reports_of_commands() {
+    let Some(released) = previous() else { return };
     let test = start(released);
     let exchange = |stream: &mut UnixStream, json: &str| -> anyhow::Result<bool> {
         stream.write_all(&Request::Report(json.into()).encode())?;
@@ -107,16 +96,16 @@ fn a_released_node_decodes_all_reports_of_commands(released: &Programs) {
         stream.read_exact(&mut response)?;
         Ok(matches!(Response::decode(&response)?, Response::Summary(_)))
     };
-    // `None` if the node refuses all reports, which `quire run` allows for.
     let is_accepted = |json: &str| {
         let mut stream = UnixStream::connect(test.node(1).dir.join("db/quire.sock")).unwrap();
         stream.set_read_timeout(Some(scaled_timeout())).unwrap();
-        exchange(&mut stream, "").unwrap().then(|| exchange(&mut stream, json).unwrap_or(false))
+        assert!(exchange(&mut stream, "").unwrap());
+        exchange(&mut stream, json).unwrap_or(false)
     };
-    assert_ne!(is_accepted(r#"{"app":1}"#), Some(true));
+    assert!(!is_accepted(r#"{"app":1}"#));
     for report in samples::<RunReport>() {
         let json = serde_json::to_string(&report).unwrap();
-        assert_ne!(is_accepted(&json), Some(false), "the released node rejects {json}");
+        assert!(is_accepted(&json), "the released node rejects {json}");
     }
 }
 

@@ -5,7 +5,7 @@ use crate::archive_history::{Site, write};
 use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::http::{self, post};
-use quire_tests::{Programs, for_each_release, scaled_timeout};
+use quire_tests::scaled_timeout;
 use serde_json::{Value, json};
 use std::io::{BufRead as _, BufReader};
 
@@ -141,49 +141,4 @@ fn a_feed_is_turned_on_and_off_while_the_node_runs() {
         lines.for_each(drop);
         skipped = Some(write(&test, "main", 2));
     }
-}
-
-for_each_release!(from_5fdd0aa = "5fdd0aa": an_older_leader_cannot_set_the_voters);
-
-fn an_older_leader_cannot_set_the_voters(old: &Programs) {
-    let mut test = TestCluster::prepare(2, &[]);
-    let new = test.node(1).program.clone();
-    test.cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&old.quire));
-    test.cluster.start().unwrap();
-    test.stop(1);
-    test.node_mut(1).program = new;
-    test.start_node(1);
-    test.wait_voters(&[1, 2]);
-    assert_eq!(test.leader(), 2);
-    let output = quire_fails(&["config", "set", "voters", "3", "--http-addr", &test.node(1).http]);
-    assert!(output.contains("upgrade it first"), "{output}");
-}
-
-for_each_release!(from_ed28026 = "ed28026": settings_require_all_members_to_be_upgraded);
-
-/// A released version would stop at a log entry with settings, so it must neither be a member then nor join later.
-fn settings_require_all_members_to_be_upgraded(old: &Programs) {
-    let mut test = TestCluster::prepare(2, &[]);
-    let new = test.node(1).program.clone();
-    test.cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&old.quire));
-    test.cluster.start().unwrap();
-    test.stop(1);
-    test.node_mut(1).program.clone_from(&new);
-    test.start_node(1);
-    test.wait_voters(&[1, 2]);
-    test.make_leader(1);
-    let output = quire_fails(&["config", "set", "changes", "*", "--http-addr", &test.node(1).http]);
-    assert!(output.contains("node 2 runs an earlier version"), "{output}");
-    test.stop(2);
-    test.node_mut(2).program = new;
-    test.start_node(2);
-    test.wait_voters(&[1, 2]);
-    config(&test, &["set", "changes", "*"]);
-    wait_setting(&test, "changes", Some("*"));
-
-    let late = test.cluster.add().unwrap();
-    test.node_mut(late).program.clone_from(&old.quire);
-    test.start_node(late);
-    assert!(!test.wait_exit(late).success());
-    assert!(test.node(late).log().contains("upgrade the new node"), "{}", test.node(late).log());
 }

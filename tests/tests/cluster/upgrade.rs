@@ -2,15 +2,15 @@
 //! extension loaded, and mixed clusters during a rolling upgrade.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
-use crate::integrity::{self, LargeCommit};
+use crate::integrity;
 use crate::membership::wait_addresses;
 use quire_tests::admin::quire_json;
 use quire_tests::cluster::{Members as _, NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{App, DATABASE, Fixture, Verdicts, have_app};
 use quire_tests::hosts::rows;
 use quire_tests::http::{get, ok, post, request};
-use quire_tests::released::released;
-use quire_tests::{Programs, StopOnDrop, for_each_release, programs};
+use quire_tests::released::previous;
+use quire_tests::{Programs, StopOnDrop, programs};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::Command;
@@ -145,82 +145,6 @@ fn a_cluster_of_the_released_build_that_was_killed_under_load_opens() {
     fixture.check();
 }
 
-/// Generates the golden file for the test above, in a directory that it prints: `cargo test -p quire-tests --test
-/// cluster -- --ignored generate_golden_cluster`.
-#[test]
-#[ignore = "makes a golden file"]
-fn generate_golden_cluster() {
-    let released = released("427364e").unwrap();
-    let mut test = TestCluster::prepare(
-        4,
-        &[
-            QUICK_ELECTIONS,
-            "--log-segment-mib 1 --log-retain-mib 0 --checkpoint-mib 1 --part-kib 64 --commit-timeout-ms 5000",
-        ],
-    );
-    test.cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&released.quire));
-    test.cluster.start().unwrap();
-    let mut fixture = Fixture::on(test);
-    fixture.test.make_leader(1);
-    let address = fixture.test.cluster.nodes[0].http.clone();
-    assert_eq!(request(&address, "DELETE", "/remove", &[], br#"{"id":"4"}"#).unwrap().status, 200);
-    fixture.test.cluster.forget(4).unwrap();
-
-    let mut app = fixture.app_with_extension(&released.extension, 1);
-    (0..10).for_each(|_| fixture.must_write(&mut app));
-    ok(&address, "/db/create?db=gone", "");
-    ok(&address, "/db/drop?db=gone", "");
-    // Compressible data, so that the tarball stays small.
-    let mut wide = fixture.app_with_extension(&released.extension, 1);
-    fixture.open_file(&mut wide, &fixture.test.cluster.nodes[0].database(WIDE.0), 15);
-    wide.rows("CREATE TABLE t(n INTEGER PRIMARY KEY, x)").unwrap();
-    let fill = |bytes: u32, letter: char| {
-        format!(
-            "INSERT OR REPLACE INTO t WITH c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < {}) \
-             SELECT i, printf('%.*c', {bytes}, '{letter}') FROM c",
-            WIDE.1
-        )
-    };
-    wide.rows(&fill(900, 'a')).unwrap();
-    for name in [DATABASE, WIDE.0] {
-        fixture.test.wait_applied(name);
-    }
-
-    // Node 3 misses more than the log keeps, and dies when it has installed one state and received the other.
-    fixture.test.stop(3);
-    let last = fixture.test.node(1).raft()["last_log_index"].as_u64();
-    fixture.must_write(&mut app);
-    for letter in ('b'..='z').cycle() {
-        wide.rows(&fill(900, letter)).unwrap();
-        if [1, 2].iter().all(|id| fixture.test.node(*id).raft()["purged_index"].as_u64() > last) {
-            break;
-        }
-    }
-    fixture.test.start_with_fault(3, Some("install.prepared:2"));
-    fixture.test.wait_killed(3);
-
-    // Apps write on both others, and a transaction of many parts is under way.
-    let mut other = fixture.app_with_extension(&released.extension, 2);
-    wide.send(&format!("sql {}", fill(20_000, 'Z')));
-    let has_parts = || fixture.test.node(2).database_status(WIDE.0)["unfinished_parts"].as_u64() > Some(3);
-    fixture.test.wait("some parts", has_parts);
-    fixture.load(&mut app);
-    fixture.load(&mut other);
-    fixture.wait_acks(10);
-    assert!(has_parts(), "it has ended too early");
-    for id in [1, 2] {
-        fixture.test.node(id).signal(nix::sys::signal::Signal::SIGKILL).unwrap();
-    }
-    [app, other, wide].into_iter().for_each(App::kill);
-    let kept = tempfile::tempdir().unwrap().keep();
-    std::fs::write(fixture.test.dir.path().join("said"), fixture.verdicts().lines()).unwrap();
-    let mut tar = Command::new("tar");
-    tar.arg("-cJf").arg(kept.join(KILLED)).args(["--exclude=quire.sock", "-C"]);
-    tar.arg(fixture.test.dir.path()).args(["cluster.key", "said", "node1", "node2", "node3"]);
-    assert!(tar.status().unwrap().success());
-    println!("{}", kept.join(KILLED).display());
-}
-
 /// Writes transactions over HTTP, on one node after the other, as the apps of [`Fixture`] write theirs.
 fn write_over_http(addresses: &[String], journal: &Mutex<Verdicts>, first: u64, is_over: &AtomicBool) {
     for (n, address) in (first..).zip(addresses.iter().cycle()) {
@@ -261,16 +185,9 @@ fn upgrade(fixture: &mut Fixture, node: u64) {
     fixture.restart(node);
 }
 
-for_each_release!(
-    a_released_cluster_is_upgraded_node_by_node_under_writes,
-    an_app_with_the_released_extension_writes_on_a_current_node,
-    leadership_is_transferred_between_released_and_current_nodes,
-    a_stopping_leader_hands_over_to_a_released_node,
-    pipelined_writers_work_beside_released_apps_and_nodes,
-    released_and_current_nodes_exchange_snapshots
-);
-
-fn a_released_cluster_is_upgraded_node_by_node_under_writes(released: &Programs) {
+#[test]
+fn a_released_cluster_is_upgraded_node_by_node_under_writes() {
+    let Some(released) = previous() else { return };
     let mut fixture =
         start_released(released, &[QUICK_ELECTIONS, "--commit-timeout-ms 5000 --checkpoint-mib 1"]);
     // Apps are upgraded when they are restarted, before their node or after it.
@@ -309,7 +226,9 @@ fn a_released_cluster_is_upgraded_node_by_node_under_writes(released: &Programs)
     println!("{} transactions, {} of them over HTTP", fixture.check(), acked_over_http(&fixture, first));
 }
 
-fn an_app_with_the_released_extension_writes_on_a_current_node(released: &Programs) {
+#[test]
+fn an_app_with_the_released_extension_writes_on_a_current_node() {
+    let Some(released) = previous() else { return };
     let fixture = Fixture::start(&["--part-kib", "64"]);
     for node in [fixture.leader(), fixture.followers()[0]] {
         let mut app = fixture.app_with_extension(&released.extension, node);
@@ -344,12 +263,13 @@ fn an_app_with_the_released_extension_writes_on_a_current_node(released: &Progra
 
 /// Each transfer takes one term, so its target wins the first vote. The voters are first mostly released, then mostly
 /// current.
-fn leadership_is_transferred_between_released_and_current_nodes(released: &Programs) {
+#[test]
+fn leadership_is_transferred_between_released_and_current_nodes() {
+    let Some(released) = previous() else { return };
     let mut fixture = start_released(released, &["--election-timeout-ms 60000"]);
     for upgraded in [3, 2] {
         fixture.test.make_leader(1);
         upgrade(&mut fixture, upgraded);
-        // The first release sends a transfer only once, also to a target that isn't ready.
         let address = &fixture.test.node(upgraded).http;
         fixture.test.wait("the upgraded node", || get(address, "/readyz?sync").status == 200);
         for to in [3, 1, 2, 3, 2, 1] {
@@ -368,10 +288,11 @@ fn leadership_is_transferred_between_released_and_current_nodes(released: &Progr
     fixture.check();
 }
 
-fn a_stopping_leader_hands_over_to_a_released_node(released: &Programs) {
+#[test]
+fn a_stopping_leader_hands_over_to_a_released_node() {
+    let Some(released) = previous() else { return };
     let mut fixture = start_released(released, &["--election-timeout-ms 60000"]);
     upgrade(&mut fixture, 3);
-    // The first release sends a transfer once. If its target isn't ready, it waits for an election timeout.
     fixture.test.wait("node 3 to be ready", || get(&fixture.test.node(3).http, "/readyz?sync").status == 200);
     fixture.test.make_leader(3);
     fixture.test.stop(3);
@@ -380,19 +301,18 @@ fn a_stopping_leader_hands_over_to_a_released_node(released: &Programs) {
     assert_ne!(fixture.leader(), 3);
 }
 
-fn pipelined_writers_work_beside_released_apps_and_nodes(released: &Programs) {
+#[test]
+fn pipelined_writers_work_beside_released_apps_and_nodes() {
+    let Some(released) = previous() else { return };
     const CURRENT: u64 = 3;
     let mut fixture = start_released(released, &[]);
     upgrade(&mut fixture, CURRENT);
-    // A node of a version before 0.2 can't pipeline, so its app commits without.
-    let version = Command::new(&released.quire).arg("--version").output().unwrap().stdout;
-    let on_released = if String::from_utf8_lossy(&version).contains(" 0.1.") { "off" } else { "on" };
-    let pipelined = [(CURRENT, "on"), (CURRENT, "on"), (2, on_released)].map(|(node, mode)| {
+    let pipelined = [CURRENT, CURRENT, 2].map(|node| {
         let mut app = fixture.idle_app();
         let file = fixture.test.node(node).database(DATABASE);
         let open = format!("open {}?vfs=quire&pipeline=on& 60", file.display());
         assert_eq!(app.request(&open, &["open", "closed"]), "open");
-        assert_eq!(app.rows("PRAGMA quire_pipeline").unwrap(), [mode]);
+        assert_eq!(app.rows("PRAGMA quire_pipeline").unwrap(), ["on"]);
         app
     });
     let mut apps = Vec::from(pipelined);
@@ -413,7 +333,9 @@ fn pipelined_writers_work_beside_released_apps_and_nodes(released: &Programs) {
     apps.into_iter().for_each(App::quit);
 }
 
-fn released_and_current_nodes_exchange_snapshots(released: &Programs) {
+#[test]
+fn released_and_current_nodes_exchange_snapshots() {
+    let Some(released) = previous() else { return };
     let flags = "--commit-timeout-ms 60000 --log-segment-mib 1 --log-retain-mib 0 --checkpoint-mib 1";
     let mut fixture = start_released(released, &[flags]);
     // First node 3 returns with the current build, under a released leader. Then node 3 leads, and node 2 returns with
@@ -443,86 +365,4 @@ fn released_and_current_nodes_exchange_snapshots(released: &Programs) {
         upgrade(&mut fixture, node);
     }
     fixture.check();
-}
-
-for_each_release!(
-    stale_replica_from_ed28026 = "ed28026":
-    a_stale_replica_that_is_upgraded_first_and_leads_loses_no_commit,
-    a_stale_replica_that_is_upgraded_and_written_at_once_does_not_roll_back_others,
-    a_stale_replica_that_is_upgraded_last_loses_no_commit
-);
-
-/// The follower of [`with_stale_replica`] that lacks a commit.
-const STALE: u64 = 3;
-
-/// A cluster of ed28026 in which a follower has lost its wal-index during a large transaction. That build then silently
-/// skips the commit. Also returns the checksum of the stale replica.
-fn with_stale_replica(released: &Programs) -> (Fixture, String) {
-    let fixture = start_released(released, integrity::FLAGS);
-    fixture.test.make_leader(1);
-    integrity::create_table(&fixture);
-    let large = LargeCommit::begin(&fixture, 1);
-    integrity::remove_wal_index(&fixture, STALE);
-    large.finish();
-    assert_eq!(integrity::large_rows(&fixture, 2), integrity::ROWS);
-    assert_eq!(integrity::large_rows(&fixture, STALE), 0, "the released build no longer shows the bug");
-    let checksum =
-        fixture.test.node(STALE).database_status(DATABASE)["checksum"].as_str().unwrap().to_owned();
-    (fixture, checksum)
-}
-
-/// Asserts that the stale replica was repaired, and that its file was kept aside.
-fn assert_kept(fixture: &Fixture, checksum: &str) {
-    let kept = |node: u64| -> Vec<_> {
-        let files = std::fs::read_dir(fixture.test.node(node).dir.join("db")).unwrap();
-        let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
-        names.filter(|name| name.contains(".db.found-")).collect()
-    };
-    let name = format!("{DATABASE}.db.found-{checksum}");
-    assert_eq!([kept(1), kept(2), kept(STALE)], [vec![], vec![], vec![name.clone()]]);
-    let file = fixture.test.node(STALE).dir.join("db").join(name);
-    assert_eq!(rows(&file, "PRAGMA integrity_check; SELECT count(*) FROM big"), ["ok", "0"]);
-}
-
-/// No write exposes the stale replica, and no other node is upgraded yet when it leads.
-fn a_stale_replica_that_is_upgraded_first_and_leads_loses_no_commit(released: &Programs) {
-    let (mut fixture, checksum) = with_stale_replica(released);
-    upgrade(&mut fixture, STALE);
-    fixture.test.make_leader(STALE);
-    for node in [1, 2] {
-        upgrade(&mut fixture, node);
-    }
-    integrity::assert_everywhere(&fixture);
-    integrity::lead_and_write(&fixture, STALE);
-    integrity::assert_everywhere(&fixture);
-    assert_kept(&fixture, &checksum);
-}
-
-/// Regression: its first commits as leader made the released nodes accept its replica as the correct one.
-fn a_stale_replica_that_is_upgraded_and_written_at_once_does_not_roll_back_others(released: &Programs) {
-    let (mut fixture, checksum) = with_stale_replica(released);
-    upgrade(&mut fixture, STALE);
-    integrity::lead_and_write(&fixture, STALE);
-    for node in [1, 2] {
-        upgrade(&mut fixture, node);
-    }
-    integrity::assert_everywhere(&fixture);
-    assert_kept(&fixture, &checksum);
-}
-
-/// It leads with the released build while the others are upgraded.
-fn a_stale_replica_that_is_upgraded_last_loses_no_commit(released: &Programs) {
-    let (mut fixture, checksum) = with_stale_replica(released);
-    fixture.test.make_leader(STALE);
-    for node in [1, 2] {
-        upgrade(&mut fixture, node);
-    }
-    // Its next commits would overrule the others.
-    fixture.test.wait("the stale leader to hand over", || fixture.leader() != STALE);
-    upgrade(&mut fixture, STALE);
-    fixture.test.make_leader(STALE);
-    integrity::assert_everywhere(&fixture);
-    integrity::lead_and_write(&fixture, STALE);
-    integrity::assert_everywhere(&fixture);
-    assert_kept(&fixture, &checksum);
 }

@@ -1,5 +1,5 @@
 //! Rolling upgrades of an app with `--single --dir --files --listen` and an archive, while a client uploads files.
-//! `chaos --single --from` tries random orders, and adds faults.
+//! `chaos --single --upgrade` tries random orders, and adds faults.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests")]
 
 mod witness;
@@ -10,28 +10,26 @@ use quire_tests::chaos::store::Store;
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::hosts::rows;
 use quire_tests::http::request;
+use quire_tests::released::previous;
 use quire_tests::standby::Standby;
 use quire_tests::toolchains::run_step;
-use quire_tests::{Programs, StopOnDrop, for_each_release, package_file, programs, retry, wait};
+use quire_tests::{Programs, StopOnDrop, package_file, programs, retry, wait};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-for_each_release!(
-    with files: the_standbys_are_upgraded_first,
-    the_active_machine_is_upgraded_first,
-    the_commands_are_upgraded_before_the_nodes,
-    the_nodes_are_upgraded_before_the_commands
-);
-
 /// Regression: under a leader of 0.3.0, the upgraded commands exited.
-fn the_standbys_are_upgraded_first(released: &Programs) {
+#[test]
+fn the_standbys_are_upgraded_first() {
+    let Some(released) = previous() else { return };
     upgrade(released, |site| [2, 3, 1].into_iter().for_each(|id| site.upgrade_machine(id)));
 }
 
-fn the_active_machine_is_upgraded_first(released: &Programs) {
+#[test]
+fn the_active_machine_is_upgraded_first() {
+    let Some(released) = previous() else { return };
     upgrade(released, |site| {
         let mut left = vec![1, 2, 3];
         while !left.is_empty() {
@@ -41,14 +39,18 @@ fn the_active_machine_is_upgraded_first(released: &Programs) {
     });
 }
 
-fn the_commands_are_upgraded_before_the_nodes(released: &Programs) {
+#[test]
+fn the_commands_are_upgraded_before_the_nodes() {
+    let Some(released) = previous() else { return };
     upgrade(released, |site| {
         (1..=3).for_each(|id| site.upgrade_command(id));
         (1..=3).for_each(|id| site.upgrade_node(id));
     });
 }
 
-fn the_nodes_are_upgraded_before_the_commands(released: &Programs) {
+#[test]
+fn the_nodes_are_upgraded_before_the_commands() {
+    let Some(released) = previous() else { return };
     upgrade(released, |site| {
         (1..=3).for_each(|id| site.upgrade_node(id));
         (1..=3).for_each(|id| site.upgrade_command(id));

@@ -3,13 +3,13 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use anyhow::ensure;
-use quire_tests::Programs;
 use quire_tests::admin::{quire, quire_fails};
 use quire_tests::chaos::links::Link;
 use quire_tests::chaos::net::Network;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::skip;
 use quire_tests::http::{get, post};
+use quire_tests::released::previous;
 use quire_tests::standby::Standby;
 use quire_tests::{programs, retry};
 use serde_json::Value;
@@ -226,25 +226,17 @@ fn key_paths(value: &Value, path: &str) -> Vec<String> {
     below.chain([path.to_owned()]).collect()
 }
 
-quire_tests::for_each_release!(from_8ade02e = "8ade02e": an_earlier_version_is_a_warning_and_its_keys_remain);
-
-fn an_earlier_version_is_a_warning_and_its_keys_remain(old: &Programs) {
-    let with_old = |test: &mut TestCluster| {
-        (test.node_mut(3).program, test.node_mut(3).flags) = (old.quire.clone(), Vec::new());
-    };
+#[test]
+fn the_status_keeps_the_keys_of_the_previous_release() {
+    let Some(old) = previous() else { return };
+    let with_old = |test: &mut TestCluster| test.node_mut(3).program.clone_from(&old.quire);
     let Some(mut machines) = Machines::start(with_old) else { return };
-    let output = machines.wait_verdict(1, 0, "writes work; tolerates 1 failure. Upgrade one node at a time");
-    assert!(output.starts_with("an earlier version runs on node "), "{output}");
-    // That node computes no verdict, and needs the others' HTTP ports.
-    assert!(!machines.wait_verdict(3, 1, "counts a closed HTTP port as down").contains("recover"));
-
+    machines.wait_verdict(3, 0, "writes work; tolerates 1 failure");
     machines.write();
     machines.test.wait("the replica", || machines.run(1, &["verify"]).0 == Some(0));
     let keys = |machines: &Machines| {
         let paths = ["/status", "/nodes?ver=2&details"].into_iter();
-        let keys = paths.flat_map(|path| key_paths(&machines.inside(3, || get(HTTP, path).json()), path));
-        // Its peers have an `error`, as it can't reach them.
-        Vec::from_iter(keys.filter(|key| !key.ends_with("/nodes/*/error")))
+        Vec::from_iter(paths.flat_map(|path| key_paths(&machines.inside(3, || get(HTTP, path).json()), path)))
     };
     let released_keys = keys(&machines);
     machines.test.stop(3);

@@ -11,10 +11,6 @@ start_service() (
     elif [ -f "$ROOT/$1.command" ]; then
         cd "$ROOT/srv/shop/current"
         eval "exec $(<"$ROOT/$1.command")" >>"$ROOT/$1.log" 2>&1 &
-    elif [ -d "$ROOT/released" ]; then
-        cd "$ROOT/srv/shop/current"
-        quire run --restart --single=shop --db "$SHOP_DATA/shop.db" --files "$SHOP_DATA/pictures" \
-            --listen "$IP:8080" --app-addr "$IP:8000" -- python3 shop.py serve "$IP" >>"$ROOT/$1.log" 2>&1 &
     else
         quire run --file "$ROOT/srv/shop/current/quire.toml" >>"$ROOT/$1.log" 2>&1 &
     fi

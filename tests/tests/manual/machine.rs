@@ -75,10 +75,9 @@ impl Machine {
         machine
     }
 
-    /// Has the machine use an earlier `quire` until `apt-get` runs, and only flags that 0.3.0 knows.
+    /// Has the machine use an earlier `quire` until `apt-get` runs.
     pub(crate) fn with_release(self, quire: &Path) -> Machine {
         self.run(&format!("mkdir $ROOT/released; ln -s {} $ROOT/released/quire", quire.display()));
-        self.run("sed -i /LOCAL_AUTH/d node.env");
         self
     }
 

@@ -7,8 +7,9 @@ use crate::machine::{Machine, random_subnet};
 use crate::markdown::{Block, Page, assert_prints_as_promised};
 use quire_tests::hosts::skip;
 use quire_tests::receiver::Receiver;
+use quire_tests::released::previous;
 use quire_tests::toolchains::require_with_args;
-use quire_tests::{Programs, for_each_release, package_file, wait};
+use quire_tests::{package_file, wait};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -306,22 +307,19 @@ fn routine_tasks_work_as_printed() {
     guides.assert_all_followed();
 }
 
-for_each_release!(with files: an_upgrade_works_as_printed);
-
 /// Regression: the loop ended before the app was back, and never if 0.3.0 had skipped a file or was left as a standby.
-fn an_upgrade_works_as_printed(released: &Programs) {
+#[test]
+fn an_upgrade_works_as_printed() {
+    let Some(released) = previous() else { return };
     let Some(site) = Site::new() else { return };
     let nodes = [1, 2, 3].map(|n| site.prepare(n).with_release(&released.quire));
     let [first, second, third] = &nodes;
     first.install(None);
     first.run("until curl -fs localhost:8080; do sleep 0.1; done");
-    // Version 0.3.0 doesn't look up its node's address.
-    let ask = |commands: &str| first.run(&format!("export QUIRE_HTTP_ADDR=localhost:4001; {commands}"));
-    let invitation = ask("quire invite --token");
+    let invitation = first.run("quire invite --token");
     [second, third].iter().for_each(|node| node.install(Some(invitation.trim())));
-    ask("until [ $(quire status | grep -c ' voter  \\|ready to take over') = 4 ]; do sleep 0.1; done");
+    first.run("until [ $(quire status | grep -c ' voter  \\|ready to take over') = 4 ]; do sleep 0.1; done");
     add_product(first, "tea");
-    first.run("touch /data/pictures/server.log");
 
     let commands = Guides::read(&["upgrade"]).take("Upgrade a machine");
     let upgrade = |node: &Machine| {

@@ -1,4 +1,4 @@
-//! Users' scripts have copied the wait loops of released manuals, so those must keep working. Each must end in the states
+//! Users' scripts have copied the wait loops of the manual, so those must keep working. Each must end in the states
 //! that an ordinary rolling restart passes through, and must not end while it is unsafe to restart the next machine.
 
 use crate::machine::Machine;
@@ -10,24 +10,17 @@ use quire_tests::{package_file, wait};
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
 enum Awaits {
     OwnNode,
-    AllNodes,
-    /// The app runs, and this machine runs it or stands by.
+    /// All nodes are up, the app runs, and this machine runs it or stands by.
     App,
 }
 
-/// The conditions of `until CONDITION; do sleep 2; done`. Never change or remove one that was released.
-const CONDITIONS: [(&str, Awaits); 6] = [
-    // 0.5.0 and 0.6.0, guides/upgrade.md.
+/// The conditions of `until CONDITION; do sleep 2; done`. One of the previous release's manual stays.
+const CONDITIONS: [(&str, Awaits); 3] = [
+    // guides/upgrade.md.
     (r#"(set -o pipefail; quire status | grep '^shop  *running ' | grep -wF "$HOSTNAME")"#, Awaits::App),
-    // 0.4.0 to 0.6.0, guides/operations.md; 0.5.0 and 0.6.0, guides/notifications.md.
+    // guides/operations.md and guides/notifications.md.
     ("curl -fs 'localhost:4003/readyz?sync' && quire status | grep 'are healthy'", Awaits::App),
-    // 0.4.0, guides/upgrade.md.
-    ("curl -fs 'localhost:4003/readyz?sync' && quire status", Awaits::AllNodes),
-    // 0.3.0, upgrade.md: "when its `/readyz?sync` succeeds and `quire status` exits 0 or 3".
-    ("curl -fs 'localhost:4001/readyz?sync' && { quire status || [ $? = 3 ]; }", Awaits::AllNodes),
-    // 0.2.0, operations.md: "when `quire status` exits 0 or 3".
-    ("quire status || [ $? = 3 ]", Awaits::AllNodes),
-    // All versions, install.md: the health check that `docker compose up --wait` runs.
+    // The health check that `docker compose up --wait` runs.
     ("curl --fail --silent --show-error http://localhost:4001/readyz", Awaits::OwnNode),
 ];
 
@@ -50,7 +43,7 @@ sqlite3.connect("app.db", timeout=60).execute("CREATE TABLE IF NOT EXISTS orders
 http.server.ThreadingHTTPServer(("localhost", 8000), Shop).serve_forever()
 "#;
 
-/// The app's unit. As with the recipe of 0.4.0, the service manager can read the app's variables, but `quire run` can't.
+/// The app's unit. The service manager can read the app's variables, but `quire run` can't.
 const UNIT: &str = r#"
 export QUIRE_ENV_FILES=/etc/default/quire-shop
 chmod 600 $QUIRE_ENV_FILES
@@ -182,7 +175,7 @@ fn loops_wait_while_it_is_unsafe_to_continue() {
 
     restarted.run("systemctl stop quire-shop quire");
     assert_loops_wait(restarted, Awaits::OwnNode);
-    assert_loops_wait(other, Awaits::AllNodes);
+    assert_loops_wait(other, Awaits::App);
 
     // The node is back, but the machine can't take the app over.
     restarted.run("systemctl start quire; until curl -fs 'localhost:4003/readyz?sync'; do sleep 0.1; done");

@@ -15,11 +15,11 @@ import threading
 import time
 from pathlib import Path
 
-from app_files import Files, Format1Files
+from app_files import Files
 from defects import Start
 from uploader import first_commit, writers
 
-journal, logs, seed, pipeline, node, address, ticks, files_format, load = sys.argv[1:]
+journal, logs, seed, pipeline, node, address, ticks, load = sys.argv[1:]
 is_light = load == "light"
 run = f"{node}-{time.time_ns()}"
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -78,7 +78,7 @@ with first_commit(Path(journal).parent, node, run, is_light):
     db = sqlite3.connect(f"file:app.db?pipeline={pipeline}", timeout=1, isolation_level=None, uri=True)
     log = os.open(journal, os.O_WRONLY | os.O_APPEND)
     shared_writers = writers(Path(journal).parent, node, is_light)
-    files = (Format1Files if files_format == "1" else Files)(f"{logs}/{run}", seed, is_light, shared_writers)
+    files = Files(f"{logs}/{run}", seed, is_light, shared_writers)
     # A plain read: what it finds is all that it ever learns of earlier runs.
     n = persist(last) + 1
     began = persist(write)

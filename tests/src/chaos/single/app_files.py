@@ -46,7 +46,7 @@ def scan(directory=""):
     found = {}
     for leaf in os.listdir(f"data/{directory}"):
         name = os.path.join(directory, leaf)
-        if name in (STORE, "uploads", ".quire-files"):
+        if name in (STORE, "uploads"):
             continue
         it = os.lstat(f"data/{name}")
         if stat.S_ISDIR(it.st_mode):
@@ -360,30 +360,3 @@ class Files:
         if len(self.files) > MIN_NAMES:
             self.announce(dict.fromkeys(self.tree(name)))
             shutil.rmtree(f"data/{name}")
-
-
-class Format1Files(Files):
-    """Only what version 0.3.0 replicates. It skips some names, SQLite files, open uploads, owners and times."""
-
-    def impossible(self) -> None:
-        raise Impossible
-
-    upload = huge = touch = chown = impossible
-
-    def compact(self) -> None:
-        """That version doesn't keep the order of changes between two commits."""
-
-    def target(self) -> str:
-        name = super().target()
-        if name.endswith((".log", ".lock", "node_modules")):
-            raise Impossible
-        return name
-
-    def content(self) -> bytes:
-        return super().content().removeprefix(b"SQLite")
-
-    def append(self) -> None:
-        if EVENTS not in self.files:
-            # A file that was never closed would count as an open upload.
-            self.add(EVENTS, self.file_mode(), b"")
-        super().append()

@@ -16,7 +16,7 @@ use super::super::verdict::{self, GRACE_PERIOD, Observers, await_recovery};
 use super::check::{Ack, Journal, Write, check};
 use super::overlap::{LIFETIMES, Pause};
 use super::plan::{Fault, FaultDuration, Part, Step, Target};
-use super::power::{FORMAT_1_STATE, Snapshot, with_boot_id};
+use super::power::{Snapshot, with_boot_id};
 use super::rollback::{Point, Rollback};
 use super::starts::{Defect, Image, Scope};
 use super::uploads::Uploads;
@@ -112,7 +112,7 @@ pub struct Fixture {
     is_light: bool,
     /// Where a revert may return to.
     points: Vec<Point>,
-    /// How many stores of uploads a new command gets. Released versions get none, and their app is a single process.
+    /// How many stores of uploads a new command gets. A run with upgrades has none, and its app is a single process.
     stores: usize,
     /// Each machine's worker and cron daemon.
     services: BTreeMap<u64, [KillOnDrop; 2]>,
@@ -130,8 +130,6 @@ pub struct Fixture {
     images: BTreeMap<u64, (String, Image)>,
     /// The machines whose command is upgraded. The others have the program that the nodes began with.
     upgraded: BTreeSet<u64>,
-    /// Whether that program is 0.3.0, which has format 1 of the files, and neither health checks nor moves.
-    began_on_0_3: bool,
     /// Commands that were sent SIGTERM.
     stopping: BTreeSet<u64>,
     /// Commands and apps that were sent SIGSTOP.
@@ -157,7 +155,6 @@ impl Fixture {
         let can_reboot =
             probe.inspect_err(|why| skip(&format!("power cuts, which need root: {why}"))).is_ok();
         let (ids, locks) = (nodes.cluster.ids(), lock_nodes(&nodes)?);
-        let version = Command::new(&nodes.program).arg("--version").output()?.stdout;
         let mut fixture = Fixture {
             stores: usize::from(nodes.program == programs().quire),
             nodes,
@@ -182,7 +179,6 @@ impl Fixture {
             commands: BTreeMap::new(),
             images: BTreeMap::new(),
             upgraded: BTreeSet::new(),
-            began_on_0_3: String::from_utf8_lossy(&version).contains(" 0.3."),
             stopping: BTreeSet::new(),
             paused: Vec::new(),
             locks,
@@ -220,16 +216,12 @@ impl Fixture {
             true => (&["env", "-u", "PYTHONPATH", PYTHON][..], text(ticks::LOG)),
             false => (&[PYTHON][..], String::new()),
         };
-        let format = if self.began_on_0_3 { "1" } else { "2" };
         let load = if self.is_light { "light" } else { "heavy" };
         let app =
-            [python, &[&script, &journal, &logs, &seed, pipeline, &id_text, &address, &ticks, format, load]]
-                .concat();
+            [python, &[&script, &journal, &logs, &seed, pipeline, &id_text, &address, &ticks, load]].concat();
         let mut arguments = vec!["--single=counter", "--restart", "--stop-timeout", "1", "--db", "app.db"];
         arguments.extend(["--files", "data", "--listen", &listen, "--app-addr", &address]);
-        if !self.has_command_of_0_3(id) {
-            arguments.extend(["--health", "/"]);
-        }
+        arguments.extend(["--health", "/"]);
         let stores =
             Vec::from_iter((0..self.stores).map(|n| [format!("uploads{n}.db"), format!("uploads{n}")]));
         arguments.extend(stores.iter().flat_map(|[database, _]| ["--db", database]));
@@ -280,17 +272,6 @@ impl Fixture {
         if boot_id.exists() { with_boot_id(&boot_id, start) } else { Ok(start()) }
     }
 
-    fn has_command_of_0_3(&self, id: u64) -> bool {
-        self.began_on_0_3 && !self.upgraded.contains(&id)
-    }
-
-    /// Whether any node or command is still of version 0.3.0.
-    fn runs_0_3(&self) -> bool {
-        let is_old =
-            |node: &LocalNode| node.program == self.nodes.program || self.has_command_of_0_3(node.id);
-        self.began_on_0_3 && self.nodes.cluster.nodes.iter().any(is_old)
-    }
-
     /// Stops a command, a node or both, as an operator would. [`Fixture::heal`] starts the current build.
     fn upgrade(&mut self, id: u64, part: Part) -> anyhow::Result<()> {
         if part != Part::Node {
@@ -317,8 +298,7 @@ impl Fixture {
             if let Some(state) = files_state(command.database.parent().context("no directory")?) {
                 self.indexes.entry(*id).or_insert(state);
             }
-            let state = self.indexes.get(id).cloned().unwrap_or_else(|| data.join(FORMAT_1_STATE));
-            self.synced.insert(*id, Snapshot::take(&data, &state));
+            self.synced.insert(*id, Snapshot::take(&data, self.indexes.get(id).map(PathBuf::as_path)));
         }
         Ok(())
     }
@@ -431,8 +411,6 @@ impl Fixture {
             return Ok(false);
         }
         match step.duration {
-            // The only upgraded command has converted the files, which the others can't read.
-            FaultDuration::UntilMoved if self.began_on_0_3 && self.upgraded == [active].into() => {}
             FaultDuration::UntilMoved => self.wait_write("the app to move", began, Some(active))?,
             FaultDuration::UntilObserved => observers.watch_outage(&self.nodes.up())?,
             FaultDuration::UntilResumed(time) => {
@@ -448,8 +426,6 @@ impl Fixture {
 
     fn inject(&mut self, fault: &Fault, active: u64, flaps: &mut Vec<u64>) -> anyhow::Result<()> {
         ensure!(!fault.needs_network() || self.nodes.network.is_some(), "there is no virtual network");
-        let needs_0_4 = matches!(fault, Fault::Move(_) | Fault::FailingMove(_) | Fault::Freeze);
-        ensure!(!needs_0_4 || !self.runs_0_3(), "version 0.3.0 has neither moves nor health checks");
         let resolve = |target| match target {
             Target::Active => Ok(active),
             Target::Standby(pick) => {

@@ -214,7 +214,7 @@ pub fn run_pair(config: &Config, steps: impl Iterator<Item = Step> + Send) -> an
 pub fn run_upgrade(config: &Config, released: &Programs) -> anyhow::Result<Report> {
     let config = Config { duration: MAX_UPGRADE_DURATION, ..config.clone() };
     let steps = plan::with_upgrades(config.seed, config.nodes).into_iter();
-    run_on_own_thread("chaos --single --from", &config, |config| {
+    run_on_own_thread("chaos --single --upgrade", &config, |config| {
         run_on_this_thread(config, Setup::Released(released), steps, Observers::default())
     })
 }

@@ -20,8 +20,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-/// Where 0.3.0 has the index, inside the directory.
-pub const FORMAT_1_STATE: &str = ".quire-files";
 const WAL_HEADER_BYTES: usize = 32;
 
 /// Runs `body` on a thread whose child processes read their boot id from `file`. Needs root.
@@ -84,34 +82,34 @@ pub struct Snapshot {
     top: PathBuf,
     entries: BTreeMap<PathBuf, Entry>,
     /// The directory of the index, its main file, and its WAL.
-    state: PathBuf,
+    state: Option<PathBuf>,
     index: [Vec<u8>; 2],
 }
 
 impl Snapshot {
-    /// Reads a directory, which may be changing. `top` must be canonical, and `state` has its index.
-    pub fn take(top: &Path, state: &Path) -> Snapshot {
+    /// Reads a directory, which may be changing. `top` must be canonical, and `state` has its index, if there is one yet.
+    pub fn take(top: &Path, state: Option<&Path>) -> Snapshot {
         let (mut entries, mut directories) = (BTreeMap::new(), vec![top.to_owned()]);
         while let Some(directory) = directories.pop() {
             let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
-            for path in paths.filter(|path| !path.ends_with(FORMAT_1_STATE)) {
+            for path in paths {
                 let Ok(entry) = Entry::read(&path) else { continue };
                 directories.extend(matches!(entry, Entry::Dir(_)).then(|| path.clone()));
                 entries.insert(path, entry);
             }
         }
-        let read = |name| fs::read(state.join(name)).unwrap_or_default();
+        let read = |name| state.and_then(|state| fs::read(state.join(name)).ok()).unwrap_or_default();
         Snapshot {
             top: top.to_owned(),
             entries,
-            state: state.to_owned(),
+            state: state.map(Path::to_owned),
             index: ["index", "index-wal"].map(read),
         }
     }
 
     /// Damages what has changed since the snapshot, and lists the kinds of damage. No process may use the directory.
     pub fn cut_power(&self, rng: &mut Rng) -> io::Result<Vec<&'static str>> {
-        let (now, mut damage) = (Snapshot::take(&self.top, &self.state), Vec::new());
+        let (now, mut damage) = (Snapshot::take(&self.top, self.state.as_deref()), Vec::new());
         // Parents come first.
         for path in self.entries.keys().chain(now.entries.keys()).collect::<BTreeSet<_>>() {
             let (old, new) = (self.entries.get(path), now.entries.get(path));
@@ -148,8 +146,12 @@ impl Snapshot {
         let ([old_file, old_wal], [file, wal]) = (&self.index, &now.index);
         // A checkpoint syncs the WAL, and a new WAL has another header.
         let is_unsynced = old_file == file && old_wal.get(..WAL_HEADER_BYTES) == wal.get(..WAL_HEADER_BYTES);
-        if is_unsynced && old_wal != wal && rng.chance(500) {
-            let path = self.state.join("index-wal");
+        if let Some(state) = &self.state
+            && is_unsynced
+            && old_wal != wal
+            && rng.chance(500)
+        {
+            let path = state.join("index-wal");
             replace(&path, Some(&Entry::File(Permissions::from_mode(0o644), old_wal.clone())))?;
             damage.push("index reverted");
         }

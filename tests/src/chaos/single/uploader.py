@@ -163,7 +163,7 @@ def first_commit(top: Path, node: str, run: str, is_light: bool) -> Iterator[Non
 
 
 def writers(top: Path, node: str, is_light: bool) -> dict[str, Writer | RemoteWriter]:
-    """The processes that keep files open for the app. A released version has no stores, and would lose writes."""
+    """The processes that keep files open for the app. A run with upgrades has no stores."""
     if not Process(top, node, "app").stores:
         return {}
     others = () if is_light else WRITER_ROLES

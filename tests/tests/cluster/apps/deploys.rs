@@ -106,11 +106,12 @@ fn remove_first_node(site: &Site) -> String {
     String::from_utf8(output.stderr).unwrap()
 }
 
-fn check_removal_under(leader: &Programs) {
-    let mut test = TestCluster::prepare(3, &[]);
-    test.node_mut(3).program.clone_from(&leader.quire);
-    test.cluster.start().unwrap();
-    let mut site = Site { commands: BTreeMap::new(), test, ip: unique_loopback_address() };
+#[test]
+fn an_app_moves_before_its_node_is_removed() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::new(3);
     for (node, text) in [(1, "has started"), (2, "standing by")] {
         site.start_web(node, &[]);
         site.wait(text, || site.commands[&node].stderr_text().contains(text));
@@ -119,13 +120,6 @@ fn check_removal_under(leader: &Programs) {
     assert_eq!(remove_first_node(&site), "");
     assert!(site.commands[&2].stderr_text().contains("web.py has started"), "{}", site.printed());
     assert!(site.printed().contains("was stopped on this node: moved to another node"), "{}", site.printed());
-}
-
-for_each_release!(from_69c8393 = "69c8393": an_app_moves_before_its_node_is_removed);
-
-/// Regression: the app was away until its claim had expired.
-fn an_app_moves_before_its_node_is_removed(released: &Programs) {
-    [programs(), released].into_iter().for_each(check_removal_under);
 }
 
 #[test]

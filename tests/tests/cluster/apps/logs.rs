@@ -297,14 +297,3 @@ fn an_app_keeps_its_terminal_and_knows_of_the_journal() {
     let file = fs::File::create(site.file(1, "dump")).unwrap();
     assert!(site.run_command(1, &[], "[ -f /dev/stdout ]").stdout(file).status().unwrap().success());
 }
-
-for_each_release!(a_released_node_runs_an_app_without_keeping_its_output);
-
-fn a_released_node_runs_an_app_without_keeping_its_output(released: &Programs) {
-    let mut test = TestCluster::prepare(1, &[]);
-    test.node_mut(1).program.clone_from(&released.quire);
-    test.cluster.start().unwrap();
-    let site = Site { commands: BTreeMap::new(), test, ip: unique_loopback_address() };
-    let output = site.run_command(1, &["--app=shop"], "echo hello").output().unwrap();
-    assert!(output.status.success() && output.stdout == b"hello\n", "{output:?}");
-}

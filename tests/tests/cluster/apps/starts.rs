@@ -6,6 +6,7 @@ mod restarts;
 use super::deploys::under_load;
 use super::*;
 use quire_tests::KillOnDrop;
+use quire_tests::released::previous;
 use std::os::unix::fs::{PermissionsExt, symlink};
 
 /// Has a command start behind the link `current`, with the variables of the file `env`.
@@ -519,10 +520,9 @@ fn hints_name_a_standby_that_is_untried_or_lacks_a_variable() {
     assert!(!get(&site.test.node(1).http, "/nodes?ver=2&details").body.contains("swordfish"));
 }
 
-for_each_release!(from_7c38fc1 = "7c38fc1": a_mixed_cluster_moves_and_fails_over);
-for_each_release!(from_6f477f4 = "6f477f4": a_mixed_cluster_moves_and_fails_over);
-
-fn a_mixed_cluster_moves_and_fails_over(released: &Programs) {
+#[test]
+fn a_mixed_cluster_moves_and_fails_over() {
+    let Some(released) = previous() else { return };
     let mut test = TestCluster::prepare(3, &[]);
     test.node_mut(2).program.clone_from(&released.quire);
     test.cluster.start().unwrap();

@@ -7,8 +7,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{setsockopt, sockopt::ReceiveTimeout};
 use nix::sys::time::TimeVal;
 use quire_tests::cluster::{TestCluster, unique_loopback_address};
+use quire_tests::released::previous;
 use quire_tests::standby::Standby;
-use quire_tests::{Programs, for_each_release, http, programs, scaled_timeout, wait};
+use quire_tests::{http, programs, scaled_timeout, wait};
 use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, TcpListener, TcpStream};
@@ -212,9 +213,9 @@ fn responses_are_in_the_metrics_of_the_clients_machine_and_in_the_history_of_all
     wait_metric(&site, 2, &format!(r#"response_seconds_count{{app="web"}} {sent}"#));
 }
 
-for_each_release!(with files: proxies_of_two_versions_forward_to_each_other);
-
-fn proxies_of_two_versions_forward_to_each_other(old: &Programs) {
+#[test]
+fn proxies_of_two_versions_forward_to_each_other() {
+    let Some(old) = previous() else { return };
     for versions in [[&*old.quire, &programs().quire], [&programs().quire, &old.quire]] {
         let mut site = Proxies::start(versions, &["--client-address", "headers"], false);
         let (client, mut app, head) = site.exchange(9002, "X-Forwarded-For: 192.0.2.7\r\n", STREAM);

@@ -5,7 +5,7 @@ use nix::sys::signal::Signal;
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{App, Fixture, have_app};
 use quire_tests::http::{get, ok, request};
-use quire_tests::{KillOnDrop, Programs, for_each_release, retry, wait};
+use quire_tests::{KillOnDrop, retry, wait};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -132,20 +132,6 @@ fn a_blocked_database_delays_only_the_apps_that_use_it() {
     run.wait_note("waiting for the node to respond");
     stalled.kill();
     fixture.restart(node);
-    assert_eq!(run.finish(), "1\n");
-}
-
-for_each_release!(a_node_of_an_earlier_version_catches_up_before_the_app_starts);
-
-fn a_node_of_an_earlier_version_catches_up_before_the_app_starts(released: &Programs) {
-    let mut test = TestCluster::prepare(3, &["--lease-timeout-ms 1000"]);
-    test.cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&released.quire));
-    test.cluster.start().unwrap();
-    let (fixture, machine) = (Fixture::on(test), Machine::new());
-    let (node, stalled) = block_follower(&fixture);
-    let run = Run::start(&machine, run_on(&machine, &fixture.test.node(node).dir, COUNTING_APP));
-    run.wait_note("waiting for the node to catch up: main ");
-    stalled.kill();
     assert_eq!(run.finish(), "1\n");
 }
 

@@ -473,24 +473,3 @@ fn a_release_may_take_long_for_the_requests_that_have_waited_for_its_migration()
     site.expect("ok", "", json!({ "state": "running", "node": "2", "moving_to": null }));
     assert_eq!(site.starts_on(2), before + 1);
 }
-
-for_each_release!(from_6f477f4 = "6f477f4": an_update_finishes_under_a_leader_that_records_no_releases);
-
-fn an_update_finishes_under_a_leader_that_records_no_releases(released: &Programs) {
-    let mut test = TestCluster::prepare(3, &[]);
-    test.node_mut(3).program.clone_from(&released.quire);
-    test.cluster.start().unwrap();
-    let mut site = Site { commands: BTreeMap::new(), test, ip: unique_loopback_address() };
-    site.test.make_leader(3);
-    for (node, text) in [(3, "has started"), (1, "standing by"), (2, "standing by")] {
-        site.start_web(node, &[]);
-        site.wait(text, || site.commands[&node].stderr_text().contains(text));
-    }
-    for node in [1, 2] {
-        site.replace(node, "v2");
-        site.wait_probes(node);
-    }
-    // Its node can't try a release, so this runner serves clients as it always has.
-    site.replace(3, "v2");
-    site.wait("its proxy", || site.probes(3)[1]);
-}
