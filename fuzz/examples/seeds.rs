@@ -112,7 +112,6 @@ fn main() -> std::io::Result<()> {
         name: "main".into(),
         can_pipeline: false,
         can_confirm: false,
-        knows_causes: false,
         defers_confirmation: false,
     };
     for (name, request) in [

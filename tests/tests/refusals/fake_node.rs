@@ -1,11 +1,16 @@
 //! An app whose socket isn't served by a node, or whose node has another version or user, gets a clear error and
 //! changes nothing.
 
+use crate::socket::hello;
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Host, Load, Program, skip, uri};
 use quire_tests::{programs, scaled_timeout};
 use quire_vfs::format::PageSize;
-use quire_vfs::gate::proto::{MAX_SMALL, MAX_TURN, Outcome, Request, Response, Welcome, message_length};
+use quire_vfs::gate::client::SocketGate;
+use quire_vfs::gate::proto::{
+    MAX_SMALL, MAX_TURN, Outcome, ProductVersion, Refusal, RefusalCode, Request, Response, Welcome,
+    message_length,
+};
 use std::fs::Permissions;
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -24,16 +29,24 @@ fn fake_node(socket: &Path, responses: Vec<Vec<u8>>) {
     });
 }
 
+fn receive(stream: &mut UnixStream) -> Option<Request> {
+    let mut prefix = [0; 4];
+    stream.read_exact(&mut prefix).ok()?;
+    let mut body = vec![0; message_length(prefix, MAX_SMALL).unwrap()];
+    stream.read_exact(&mut body).unwrap();
+    Some(Request::decode(&body).unwrap())
+}
+
 fn serve(mut stream: UnixStream, responses: &[Vec<u8>]) {
     stream.set_read_timeout(Some(scaled_timeout())).unwrap();
     for response in responses {
-        let mut prefix = [0; 4];
-        if stream.read_exact(&mut prefix).is_err() {
-            return;
+        match receive(&mut stream) {
+            None => return,
+            Some(Request::Hello(_)) => {
+                assert_eq!(receive(&mut stream), Some(Request::Version(ProductVersion::CURRENT)))
+            }
+            Some(_) => {}
         }
-        let mut body = vec![0; message_length(prefix, MAX_SMALL).unwrap()];
-        stream.read_exact(&mut body).unwrap();
-        assert!(Request::decode(&body).is_ok());
         if let Err(error) = stream.write_all(response) {
             assert_eq!(error.kind(), ErrorKind::BrokenPipe);
         }
@@ -50,6 +63,7 @@ fn welcome() -> Vec<u8> {
         part_bytes: 1 << 20,
         pipelining: Default::default(),
         can_confirm: false,
+        version: Some(ProductVersion::CURRENT),
     });
     welcome.encode()
 }
@@ -108,6 +122,30 @@ fn a_protocol_error_is_distinguished_from_an_unreachable_node() {
     assert!(host.log().contains("in response to Acquire"), "{}", host.log());
     assert_eq!(host.sql("SELECT count(*) FROM t").unwrap(), ["0"]);
     host.close();
+}
+
+/// Neither node states its version, and only the later one accepts Output.
+#[test]
+fn an_extension_refuses_a_node_before_the_previous_release() {
+    for (output, is_supported) in [
+        (Response::Summary("{}".into()), true),
+        (Response::Refused(Refusal::new(RefusalCode::Invalid, "unknown kind 25")), false),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("socket");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let Ok(Response::Welcome(today)) = Response::decode(&welcome()[4..]) else { panic!() };
+        std::thread::spawn(move || {
+            for response in [Response::Welcome(Welcome { version: None, ..today }), output] {
+                serve(listener.accept().unwrap().0, &[response.encode()]);
+            }
+        });
+        let opened = SocketGate::open(socket, dir.path().join("app.db"), hello(dir.path(), "app"), None);
+        match opened {
+            Ok(_) => assert!(is_supported),
+            Err(why) => assert!(!is_supported && why.to_string().contains("the node is too old"), "{why}"),
+        }
+    }
 }
 
 #[test]

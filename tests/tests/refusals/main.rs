@@ -14,6 +14,7 @@ mod offline_changes;
 mod offline_validation;
 mod permissions_and_paths;
 mod socket;
+mod versions;
 
 use nix::sys::signal::Signal;
 use quire_tests::cluster::{TestCluster, write_other_key};

@@ -19,10 +19,10 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 /// A connection that sends arbitrary bytes.
-struct Raw(UnixStream);
+pub(crate) struct Raw(UnixStream);
 
 impl Raw {
-    fn connect(directory: &Path) -> Raw {
+    pub(crate) fn connect(directory: &Path) -> Raw {
         let stream = UnixStream::connect(directory.join("quire.sock")).unwrap();
         stream.set_read_timeout(Some(scaled_timeout())).unwrap();
         stream.set_write_timeout(Some(scaled_timeout())).unwrap();
@@ -38,12 +38,12 @@ impl Raw {
     }
 
     /// Sends bytes, and ignores errors: the node may have closed the connection already.
-    fn send(&mut self, bytes: &[u8]) {
+    pub(crate) fn send(&mut self, bytes: &[u8]) {
         let _ = self.0.write_all(bytes);
     }
 
     /// The next message; `None` once the node has closed the connection.
-    fn receive(&mut self) -> Option<Response> {
+    pub(crate) fn receive(&mut self) -> Option<Response> {
         let mut prefix = [0; 4];
         if let Err(error) = self.0.read_exact(&mut prefix) {
             let closed = [std::io::ErrorKind::UnexpectedEof, std::io::ErrorKind::ConnectionReset];
@@ -64,7 +64,7 @@ impl Raw {
     }
 }
 
-fn hello(directory: &Path, name: &str) -> Hello {
+pub(crate) fn hello(directory: &Path, name: &str) -> Hello {
     let metadata = std::fs::metadata(directory).unwrap();
     let directory = (metadata.dev(), metadata.ino());
     Hello {
@@ -76,7 +76,6 @@ fn hello(directory: &Path, name: &str) -> Hello {
         name: name.into(),
         can_pipeline: false,
         can_confirm: false,
-        knows_causes: false,
         defers_confirmation: false,
     }
 }

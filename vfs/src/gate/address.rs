@@ -64,7 +64,7 @@ mod tests {
             let mut app = UnixStream::connect(SocketPath::new(&path).unwrap().as_path()).unwrap();
             app.write_all(b"x").unwrap();
             listener.accept().unwrap().0.read_exact(&mut [0]).unwrap();
-            // Connect as an older build does, by the ordinary path.
+            // Connect by the ordinary path.
             assert_eq!(UnixStream::connect(&path).is_ok(), length <= MAX_PATH_LEN, "{length}");
         }
     }

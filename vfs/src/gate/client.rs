@@ -10,8 +10,8 @@ use super::address::SocketPath;
 use super::fork::PrivateFd;
 use super::lock::{GateLock, HELD};
 use super::proto::{
-    self, Decided, FileOperation, Hello, NodeStatus, Outcome, Pipelining, ReadGoal, Refusal, RefusalCode,
-    Request, Response, WalTarget, Welcome,
+    self, Counterpart, Decided, FileOperation, Hello, NodeStatus, Outcome, Pipelining, ProductVersion,
+    ReadGoal, Refusal, RefusalCode, Request, Response, WalTarget, Welcome,
 };
 use super::{DatabaseInfo, Gate, Grant, MARKER, PipelineGate};
 use crate::fault;
@@ -231,8 +231,6 @@ pub struct SocketGate {
     pid: u32,
     /// Device and inode of the database file when it was opened.
     identity: Option<(u64, u64)>,
-    /// The node is too old for reservations.
-    lacks_reservations: bool,
     pipelining: Pipelining,
     /// Whether the node accepts Confirm.
     can_confirm: bool,
@@ -257,18 +255,16 @@ impl SocketGate {
         // compares it after a reconnect.
         let identity = identity(&database);
         let hello = Hello { create: false, ..hello };
-        let (wire, lock, lacks_reservations) = (Some(wire), None, false);
         Ok(SocketGate {
             socket,
             database,
             hello,
             claim,
             info,
-            wire,
-            lock,
+            wire: Some(wire),
+            lock: None,
             pid,
             identity,
-            lacks_reservations,
             pipelining: welcome.pipelining,
             can_confirm: welcome.can_confirm,
             is_node_down: false,
@@ -479,7 +475,7 @@ pub(super) fn exchange(
         6 => fault::point("part.sent"),
         _ => {}
     }
-    wire.recv(deadline).map(Response::with_inferred_cause).map_err(|error| match error.kind() {
+    wire.recv(deadline).map_err(|error| match error.kind() {
         io::ErrorKind::InvalidData => protocol(error.to_string()),
         _ => io(error),
     })
@@ -496,17 +492,32 @@ pub(crate) fn request_file(socket: &Path, operation: FileOperation, hello: Hello
     handshake(socket, &Request::File(operation, hello), None, Instant::now() + OPEN_TIMEOUT).map(drop)
 }
 
+fn connect_to(socket: &Path, deadline: Instant) -> Result<Wire, ClientError> {
+    Wire::connect(socket, proto::MAX_TURN, deadline)
+        .map_err(|error| ClientError::Connect { path: socket.to_owned(), error })
+}
+
+/// The version of a node that doesn't state it. Only the last of those accepts Output.
+fn probe_version(socket: &Path, deadline: Instant) -> Result<Option<ProductVersion>, ClientError> {
+    let response = exchange(&mut connect_to(socket, deadline)?, socket, &Request::Output.encode(), deadline)?;
+    Ok(matches!(response, Response::Summary(_)).then_some(ProductVersion::UNSTATED))
+}
+
 fn handshake(
     socket: &Path,
     hello: &Request,
     claim: Option<u64>,
     deadline: Instant,
 ) -> Result<(Wire, Welcome), ClientError> {
-    let mut wire = Wire::connect(socket, proto::MAX_TURN, deadline)
-        .map_err(|error| ClientError::Connect { path: socket.to_owned(), error })?;
-    let response = exchange(&mut wire, socket, &hello.encode(), deadline)?;
-    match response {
+    let mut wire = connect_to(socket, deadline)?;
+    let greeting = [hello.encode(), Request::Version(ProductVersion::CURRENT).encode()].concat();
+    match exchange(&mut wire, socket, &greeting, deadline)? {
         Response::Welcome(welcome) => {
+            let version = match welcome.version {
+                Some(version) => Some(version),
+                None => probe_version(socket, deadline)?,
+            };
+            Counterpart::Node.check(version).map_err(Refusal::from)?;
             if let Some(claim) = claim {
                 let message = Request::UseClaim { claim }.encode();
                 let sent = wire.send(&message, deadline);
@@ -542,9 +553,6 @@ impl Gate for SocketGate {
     }
 
     fn reserve(&mut self, wait: Duration) -> Option<Result<Grant, Refusal>> {
-        if self.lacks_reservations {
-            return None;
-        }
         let wait_ms = wait.as_millis().try_into().unwrap_or(u32::MAX);
         match self.call_reconnecting(&Request::Reserve { wait_ms }.encode(), wait + RESPONSE_GRACE_PERIOD) {
             Ok(Response::Granted { token, base, pages }) => Some(Ok(Grant { token, base, pages })),
@@ -552,11 +560,7 @@ impl Gate for SocketGate {
             Ok(other) => {
                 Some(Err(self.protocol_error(format!("{other:?} in response to Reserve")).into_refusal()))
             }
-            Err(error) => {
-                // A node that doesn't support Reserve closes the connection, even after a reconnect.
-                self.lacks_reservations = error.is_node_down() && !error.is_unconnected();
-                Some(Err(error.into_refusal()))
-            }
+            Err(error) => Some(Err(error.into_refusal())),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Point-in-time reads (`at=` in the URI). The node fetches the pages from its archive.
 
 use super::client::{ClientError, RESPONSE_GRACE_PERIOD, Wire, exchange};
-use super::proto::{HistoricalState, MAX_PAGE, Refusal, Request, Response};
+use super::proto::{HistoricalState, MAX_PAGE, Request, Response};
 use crate::format::PageNo;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -34,11 +34,6 @@ fn connect(socket: &Path, name: &str, at: &str) -> Result<(Wire, HistoricalState
     let request = Request::Historical { wait_ms, name: name.to_owned(), at: at.to_owned() };
     match exchange(&mut wire, socket, &request.encode(), deadline)? {
         Response::Historical(state) => Ok((wire, state)),
-        // A node that is too old for this request responds with "unknown kind".
-        Response::Refused(refusal) if refusal.message.contains("unknown kind") => {
-            let why = "the node runs an older version of Quire without point-in-time reads; upgrade it";
-            Err(Refusal::new(refusal.code, why).into())
-        }
         Response::Refused(refusal) => Err(refusal.into()),
         other => Err(unexpected_response(socket, &other)),
     }

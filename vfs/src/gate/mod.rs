@@ -91,7 +91,7 @@ pub trait Gate: Send {
 
     /// Briefly blocks other writers, before the first read of a transaction that is expected to write. Only
     /// [`Gate::acquire`] grants the right to write. The reservation ends with that call or with [`Gate::release`].
-    /// Returns `None` if the node doesn't support reservations.
+    /// Returns `None` if this gate has no reservations.
     fn reserve(&mut self, _wait: Duration) -> Option<Result<Grant, Refusal>> {
         None
     }

@@ -5,11 +5,12 @@
 //! ```text
 //! app → node
 //!   1 Hello    u8 kind, u8 flags (1 create, 2 read-only, 4 can pipeline, 8 can confirm, 16 reserve the file,
-//!              32 checkpoint, 64 knows causes, 128 defers confirmation), u16 version, u32 pid, u32 page size or 0,
+//!              32 checkpoint, 64 always set, 128 defers confirmation), u16 version, u32 pid, u32 page size or 0,
 //!              u64 device and u64 inode of the database's directory, string name
 //!   2 Acquire  u8 kind, 3 × 0, u32 wait in ms
 //!   3 Commit   u8 kind, 7 × 0, u64 token, [u8;8] salts, u32 frame, 20 × 0, transaction
 //!   4 Release  u8 kind, u8 flags (1 linger), 6 × 0, u64 token
+//!   4 Version  u8 kind, u8 2, 6 × 0, version, 2 × 0
 //!   5 Resolve  u8 kind, 7 × 0, u64 base, [u8;8] salts, u32 frame, [u8;16] transaction id
 //!   6 Part     u8 kind, 7 × 0, u64 token, 32 × 0, a part of a transaction
 //!   7 Read     u8 kind, u8 goal (0 index, 1 newest, 2 age), 2 × 0, u32 wait in ms, u64 index, 0 or age in ms
@@ -34,7 +35,7 @@
 //! node → app
 //!   1 Welcome  u8 kind, u8 pipelining (0 unsupported, 1 off, 2 on) + 4 if it can confirm, u16 version, u32 page size,
 //!              u64 node id, u32 commit deadline in ms, u64 max transaction in bytes, u64 WAL limit in bytes,
-//!              u32 bytes of pages in one message
+//!              u32 bytes of pages in one message, version if the app has sent its own
 //!   2 Refused  u8 kind, u8 code + 16 × cause, string message
 //!   3 Granted  u8 kind, 3 × 0, u32 pages, u64 token, u64 base
 //!   4 Outcome  u8 kind, u8 (0 committed, 1 refused, 2 unknown), 6 × 0, u64 index, string message
@@ -54,35 +55,36 @@
 //!  17 Publishing u8 kind
 //! ```
 //!
-//! In this table, "header" is the wal-index header, as 12 × `u32`.
+//! In this table, "header" is the wal-index header, as 12 × `u32`, and "version" is a [`ProductVersion`], as 3 × `u16`.
 //!
-//! Refused has a [`RefusalCode`] and a [`Cause`], both numbered from 0. A node sends a cause or Publishing only if Hello has
-//! flag 64, which earlier nodes ignore. They refuse Claim, Historical, Report, CatchUp, Files, Heartbeats and Output.
+//! Refused has a [`RefusalCode`] and a [`Cause`], both numbered from 0.
 //!
 //! Hello comes first and gets Welcome or Refused. Acquire gets Granted or Refused; Commit and Resolve get Outcome. Part
 //! gets PartAccepted, or a refusing Outcome. Read gets Reached or Refused, and Status gets Status. Release has no
 //! response.
 //!
+//! An app sends Version in the same write as Hello, so the node knows at once whether there is one. It has no response. To
+//! a node of 0.7.0 it is the Release of a lease that the connection doesn't hold, which does nothing.
+//!
 //! A write transaction that has changed nothing ends with Confirm instead of Release. The node responds with Confirmed
 //! if a quorum shows that the transaction's snapshot was current, and otherwise with Refused. A node offers Confirm only
-//! if Hello has flag 8 or 128, which earlier nodes ignore. Otherwise it confirms the snapshot before each grant. With flag
+//! if Hello has flag 8 or 128. Otherwise it confirms the snapshot before each grant. With flag
 //! 128, Confirm doesn't wait for the app's files, and the node may send Waiting before its response. Such an
 //! app may also send IsConfirmed during its transaction. It gets Confirmed at once if Release will do, and otherwise Refused.
 //!
-//! A Hello with flag 16 or 32 requests a [`FileOperation`], and the connection ends after the response. Earlier nodes
-//! ignore these flags.
+//! A Hello with flag 16 or 32 requests a [`FileOperation`], and the connection ends after the response.
 //!
 //! `quire run --single` sends Claim instead of Hello, and nothing else. Claim requests the right to run an app that
 //! must run on one node of the cluster at a time. The node responds with Claim, and again whenever the claim's state
-//! changes. The claim ends with the connection. The app's own connections send `Request::UseClaim` after Welcome, and
+//! changes. The first response waits until the same process has sent a Report, which states its version.
+//! The claim ends with the connection. The app's own connections send `Request::UseClaim` after Welcome, and
 //! get no response to it. These connections can write only as long as the claim lasts.
 //!
 //! With `--files`, it then opens a connection that begins with Files. The node sends Flush at once, and again before it
 //! serves a Commit, Submit or Confirm under that claim, or on a database of its app.
 //! `quire run` responds with Flushed once a quorum has the app's files, and
 //! with "running" until then. Meanwhile the node sends Waiting to the app after each half of the commit deadline, which
-//! restarts that deadline. An earlier extension closes its connection at Waiting, and its commit is refused.
-//! A writer that waits behind such a commit gets Waiting too, which an earlier extension reports as SQLITE_BUSY.
+//! restarts that deadline. A writer that waits behind such a commit gets Waiting too.
 //!
 //! Every `quire run` also opens a connection on which it sends Reports about its app instead of Hello; the first Report
 //! is empty. The node responds to each with a Summary of its own state, and keeps the last Report until the connection
@@ -98,14 +100,13 @@
 //! `apps.rs`, too.
 //!
 //! An app that reads before it writes may send Reserve before it reads. The node responds with Granted or Refused;
-//! Granted blocks other writers until Acquire, Release or a short timeout. Only Acquire grants the right to write. A
-//! node that doesn't know Reserve closes the connection.
+//! Granted blocks other writers until Acquire, Release or a short timeout. Only Acquire grants the right to write.
 //!
 //! A connection with pipelined commits sends Begin instead of Acquire and Reserve, and gets Turn or Refused. It sends
 //! Submit instead of Commit. Await waits for any submitted transaction, even after a reconnect. Submit and Await get
 //! Published, or an Outcome that is not "committed". After Publishing, the app sends Await again.
 //! Submit gets Refused if the node's disk is full. Part and Release name the turn's token. A node offers pipelining only
-//! if Hello has flag 4, which earlier nodes ignore.
+//! if Hello has flag 4.
 //!
 //! To read at a point in time (`at=`), an app sends Historical instead of Hello; the node responds with Historical or
 //! Refused. Then the app sends Page for each page that it needs; the node responds with Page or Refused.
@@ -117,7 +118,7 @@
 //! After the refusal of a Commit or Part, an app may keep its gate lock and send Resume. The node responds with the same
 //! Granted as before if the leader has changed and the transaction's base is still the head. The app then sends the
 //! whole transaction again, under a new id. Otherwise it gets Refused, with the code `Invalid` if that adds nothing to
-//! the first refusal. A node that doesn't know Resume closes the connection.
+//! the first refusal.
 //!
 //! An app whose connection broke while it waited for an Outcome reconnects, and sends Hello and then Resolve. The node
 //! closes a connection that violates this protocol. The fixed part of Commit and Part has the same length as a log
@@ -126,9 +127,11 @@
 mod cause;
 mod codec;
 mod pipeline;
+mod version;
 
 pub use cause::{Cause, IS_COMPARED, PUBLISHING, SINCE, STOPPING};
 pub use pipeline::{Decided, MAX_TURN, MAX_UNDECIDED_BYTES, Overlap, Pipelining, Turn, UndecidedPages};
+pub use version::{Counterpart, ProductVersion, UnsupportedVersion};
 
 use crate::format::transaction::{LAST_HEADER_SIZE, Transaction, TxnId};
 use crate::format::wal::Salts;
@@ -184,6 +187,12 @@ impl Refusal {
     /// Whether this is ordinary contention: another writer holds the lease, but not for unusually long.
     pub fn is_ordinary(&self) -> bool {
         self.code == RefusalCode::Busy && self.cause != Cause::LongWriter
+    }
+}
+
+impl From<UnsupportedVersion> for Refusal {
+    fn from(error: UnsupportedVersion) -> Refusal {
+        Refusal::new(RefusalCode::Invalid, error.to_string())
     }
 }
 
@@ -247,8 +256,6 @@ pub struct Hello {
     pub can_confirm: bool,
     /// The app's supervisor can send [`Request::Confirm`], and ends the app if that is refused.
     pub defers_confirmation: bool,
-    /// The app can read a [`Cause`] and [`Response::Publishing`].
-    pub knows_causes: bool,
     /// The app's process id, for log lines.
     pub pid: u32,
     /// Page size for a database that has to be created.
@@ -286,6 +293,8 @@ pub enum Request {
     Hello(Hello),
     /// Requests an operation on a database's file, instead of opening the database.
     File(FileOperation, Hello),
+    /// States the version of the extension that has sent Hello.
+    Version(ProductVersion),
     /// Requests the right to write.
     Acquire {
         /// How long the app waits, in milliseconds.
@@ -464,6 +473,8 @@ pub struct Welcome {
     pub pipelining: Pipelining,
     /// Whether the node accepts [`Request::Confirm`].
     pub can_confirm: bool,
+    /// The node's version, in response to [`Request::Version`].
+    pub version: Option<ProductVersion>,
 }
 
 /// A message from a node.

@@ -259,7 +259,6 @@ fn address(request: &OpenRequest, pid: u32) -> Result<(PathBuf, PathBuf, Hello),
         name,
         can_pipeline: !request.read_only,
         can_confirm: !request.is_supervised,
-        knows_causes: true,
         defers_confirmation: request.defers_confirmation,
     };
     Ok((directory, socket, hello))

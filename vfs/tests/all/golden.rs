@@ -11,9 +11,9 @@ use quire_vfs::format::wal::{ByteOrder, Salts};
 use quire_vfs::format::wal_index::IndexHeader;
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::gate::proto::{
-    ClaimState, FileOperation, Hello, HistoricalState, NodeStatus, Outcome, Overlap, Pipelining, ReadGoal,
-    Refusal, RefusalCode, Request, Response, Turn, UndecidedPages, WalTarget, Welcome, commit_buffer,
-    finish_commit, finish_part, message_length,
+    ClaimState, FileOperation, Hello, HistoricalState, NodeStatus, Outcome, Overlap, Pipelining,
+    ProductVersion, ReadGoal, Refusal, RefusalCode, Request, Response, Turn, UndecidedPages, WalTarget,
+    Welcome, commit_buffer, finish_commit, finish_part, message_length,
 };
 
 const ID: TxnId = TxnId([0xa1; 16]);
@@ -78,7 +78,6 @@ fn golden_gate_messages() {
             name,
             can_pipeline: false,
             can_confirm: false,
-            knows_causes: false,
             defers_confirmation: false,
         })
     };
@@ -124,6 +123,7 @@ fn golden_gate_messages() {
             part_bytes: 4 << 20,
             pipelining: Default::default(),
             can_confirm: false,
+            version: None,
         }),
         Response::Granted { token: 9, base: 8, pages: 7 },
         Response::Outcome(Outcome::Committed(6)),
@@ -191,7 +191,6 @@ fn golden_file_operations() {
         name: "app".into(),
         can_pipeline: false,
         can_confirm: false,
-        knows_causes: false,
         defers_confirmation: false,
     };
     let requests =
@@ -224,7 +223,6 @@ fn golden_confirm_messages() {
         read_only: false,
         can_pipeline: true,
         can_confirm: true,
-        knows_causes: false,
         defers_confirmation: false,
         pid: 77,
         page_size: None,
@@ -240,8 +238,9 @@ fn golden_confirm_messages() {
         part_bytes: 4 << 20,
         pipelining: Pipelining::Off,
         can_confirm: true,
+        version: None,
     };
-    let deferring = Hello { knows_causes: true, defers_confirmation: true, ..hello.clone() };
+    let deferring = Hello { defers_confirmation: true, ..hello.clone() };
     golden_dialogue(
         "gate-3-deferred",
         &[Request::Hello(deferring), Request::IsConfirmed],
@@ -283,7 +282,6 @@ fn golden_pipeline_messages() {
             read_only: false,
             can_pipeline: true,
             can_confirm: false,
-            knows_causes: false,
             defers_confirmation: false,
             pid: 77,
             page_size: None,
@@ -324,6 +322,7 @@ fn golden_pipeline_messages() {
             part_bytes: 4 << 20,
             pipelining: Pipelining::On,
             can_confirm: false,
+            version: None,
         }),
         Response::Turn(Turn {
             token: 9,
@@ -344,16 +343,15 @@ fn golden_pipeline_messages() {
     assert_eq!(read, responses);
 }
 
-/// The texts are those that released apps and nodes compare.
+/// The texts are those that nodes compare.
 #[test]
-fn golden_causes_and_their_earlier_form() {
+fn golden_causes() {
     use quire_vfs::gate::proto::{Cause, IS_COMPARED, SINCE, STOPPING};
     let hello = Hello {
         create: false,
         read_only: false,
         can_pipeline: false,
         can_confirm: false,
-        knows_causes: true,
         defers_confirmation: false,
         pid: 7,
         page_size: None,
@@ -369,7 +367,21 @@ fn golden_causes_and_their_earlier_form() {
         Response::Publishing,
     ];
     golden_dialogue("gate-3-causes", &[Request::Hello(hello)], &responses);
-    let earlier = responses.each_ref().map(|response| response.without_cause().unwrap());
-    golden_dialogue("gate-3-causes-as-text", &[], &earlier);
-    assert_eq!(earlier.map(Response::with_inferred_cause), responses);
+}
+
+#[test]
+fn golden_versions() {
+    let version = ProductVersion(1, 2, 3);
+    let welcome = Welcome {
+        page_size: small(),
+        node_id: 3,
+        commit_deadline_ms: 10_000,
+        max_transaction: u64::MAX,
+        wal_limit: 1 << 24,
+        part_bytes: 4 << 20,
+        pipelining: Pipelining::Off,
+        can_confirm: true,
+        version: Some(version),
+    };
+    golden_dialogue("gate-3-versions", &[Request::Version(version)], &[Response::Welcome(welcome)]);
 }

@@ -419,6 +419,9 @@ pub struct MoveAge {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeSummary {
+    /// The node's version. One of 0.7.0 doesn't say.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
     /// The console's URL.
     pub console: String,
     /// Whether HTTP requires a user.

@@ -329,9 +329,10 @@ impl Files {
     pub async fn take_over(self: &Arc<Self>, claim: u64) -> anyhow::Result<FlushServer> {
         let mut channel =
             GateChannel::open(&self.socket, &Request::Files { claim, database: self.name.clone() }).await?;
-        let Response::Flush = channel.receive().await? else {
-            bail!("the node runs an earlier version of Quire, which has no --files; upgrade it")
-        };
+        let response = channel.receive().await?;
+        if response != Response::Flush {
+            bail!("malformed response from the node: {response:?}");
+        }
         let replica = self.replica.clone().lock_owned().await;
         self.divergence.send_replace(None);
         self.has_ended_cleanly.store(false, Relaxed);

@@ -113,7 +113,6 @@ impl Databases {
             name: database.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
             can_pipeline: false,
             can_confirm: false,
-            knows_causes: true,
             defers_confirmation: false,
         };
         SocketGate::open_with_retry(socket, database.to_owned(), hello, self.claim)

@@ -240,7 +240,10 @@ async fn prepare(
                 tokio::time::sleep(LINK_RETRY_DELAY).await;
             }
             if !args.no_leader {
-                waiter.wait().await;
+                tokio::try_join!(cluster::report::check_node(&config.data_dir), async {
+                    waiter.wait().await;
+                    Ok(())
+                })?;
             }
             if !args.eject && first_start.wait_for_databases().await {
                 waiter.wait().await;

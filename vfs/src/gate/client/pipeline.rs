@@ -2,9 +2,7 @@
 
 use super::{ClientError, RESPONSE_GRACE_PERIOD, SocketGate, handshake};
 use crate::format::transaction::TxnId;
-use crate::gate::proto::{
-    self, Decided, Outcome, Overlap, Pipelining, Refusal, RefusalCode, Request, Response, Turn,
-};
+use crate::gate::proto::{self, Decided, Outcome, Overlap, Pipelining, Refusal, Request, Response, Turn};
 use crate::gate::{Grant, PipelineGate};
 use std::time::{Duration, Instant};
 
@@ -29,10 +27,6 @@ impl PipelineGate for SocketGate {
             Ok(Response::Turn(turn)) => Ok(turn),
             Ok(Response::Refused(refusal)) => Err(refusal),
             Ok(other) => Err(self.protocol_error(format!("{other:?} in response to Begin")).into_refusal()),
-            Err(_) if self.pipelining == Pipelining::Unsupported => Err(Refusal::new(
-                RefusalCode::Invalid,
-                "the node now runs a version without pipelined commits; close this connection, and open it again",
-            )),
             Err(error) => Err(ClientError::into_refusal(error)),
         }
     }
@@ -86,7 +80,7 @@ impl SocketGate {
 mod tests {
     use super::*;
     use crate::format::PageSize;
-    use crate::gate::proto::{Hello, Welcome};
+    use crate::gate::proto::{Hello, ProductVersion, Welcome};
     use std::io::{Read, Write};
     use std::os::unix::net::UnixListener;
 
@@ -105,17 +99,19 @@ mod tests {
             part_bytes: proto::PART_BYTES,
             pipelining: Pipelining::On,
             can_confirm: true,
+            version: Some(ProductVersion::CURRENT),
         });
-        let released = Response::Publishing.without_cause().unwrap();
+        let published = Response::Published { index: 7, header: None };
+        // The second request is Version.
         let responses =
-            [welcome, released, Response::Publishing, Response::Published { index: 7, header: None }];
+            [Some(welcome), None, Some(Response::Publishing), Some(Response::Publishing), Some(published)];
         std::thread::spawn(move || {
             let (mut app, _) = listener.accept().unwrap();
             for response in responses {
                 let mut length = [0; 4];
                 app.read_exact(&mut length).unwrap();
                 app.read_exact(&mut vec![0; u32::from_le_bytes(length) as usize]).unwrap();
-                app.write_all(&response.encode()).unwrap();
+                app.write_all(&response.as_ref().map(Response::encode).unwrap_or_default()).unwrap();
             }
         });
         let hello = Hello {
@@ -123,7 +119,6 @@ mod tests {
             read_only: false,
             can_pipeline: true,
             can_confirm: true,
-            knows_causes: true,
             defers_confirmation: false,
             pid: 1,
             page_size: None,

@@ -1,8 +1,8 @@
 //! Why a node refuses or delays a request, where a program acts on that and the [`RefusalCode`] doesn't tell.
 //!
-//! Apps and nodes up to 0.3.0 know these causes only by their messages, so those texts must not change.
+//! A refusal from another node carries its cause only in its message, so those texts must not change.
 
-use super::{Outcome, Refusal, RefusalCode, Response};
+use super::{Refusal, RefusalCode};
 
 /// The message of [`Cause::Stopping`].
 pub const STOPPING: &str = "the node is stopping; try again once it is back";
@@ -42,27 +42,5 @@ impl Refusal {
             cause => cause,
         };
         Refusal { cause, ..self }
-    }
-}
-
-impl Response {
-    /// The form of this response for an app that doesn't know causes, if that differs.
-    pub fn without_cause(&self) -> Option<Response> {
-        match self {
-            Response::Refused(refusal) => {
-                Some(Response::Refused(Refusal::new(refusal.code, &refusal.message)))
-            }
-            Response::Publishing => Some(Response::Outcome(Outcome::Unknown(PUBLISHING.into()))),
-            _ => None,
-        }
-    }
-
-    /// Reverses [`Response::without_cause`], for the responses of a node that doesn't know causes.
-    pub fn with_inferred_cause(self) -> Response {
-        match self {
-            Response::Refused(refusal) => Response::Refused(refusal.with_inferred_cause()),
-            Response::Outcome(Outcome::Unknown(why)) if why == PUBLISHING => Response::Publishing,
-            other => other,
-        }
     }
 }

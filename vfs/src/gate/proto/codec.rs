@@ -1,14 +1,20 @@
 //! Encodes and decodes each message; the layouts are in the module documentation of [`super`].
 
 use super::{
-    COMMIT_PREFIX, Cause, ClaimState, FileOperation, FlushState, Hello, HistoricalState, NodeStatus, Outcome,
-    Overlap, Pipelining, ReadGoal, Refusal, RefusalCode, Request, Response, Turn, UndecidedPages, VERSION,
-    WalTarget, Welcome, commit_buffer, finish_commit, finish_part, finish_submit, frame,
+    COMMIT_PREFIX, Cause, ClaimState, Counterpart, FileOperation, FlushState, Hello, HistoricalState,
+    NodeStatus, Outcome, Overlap, Pipelining, ProductVersion, ReadGoal, Refusal, RefusalCode, Request,
+    Response, Turn, UndecidedPages, UnsupportedVersion, VERSION, WalTarget, Welcome, commit_buffer,
+    finish_commit, finish_part, finish_submit, frame,
 };
 use crate::format::transaction::TxnId;
 use crate::format::wal::Salts;
 use crate::format::wal_index::IndexHeader;
 use crate::format::{FormatError, FrameNo, PageNo, PageSize};
+
+/// The flag of Hello that only extensions before 0.4.0 lack.
+const ALWAYS_SET: u8 = 64;
+/// The flags that make a Release a Version.
+const IS_VERSION: u8 = 2;
 
 /// Reads the fields of a message in order.
 struct Reader<'a> {
@@ -65,6 +71,10 @@ impl<'a> Reader<'a> {
             return Err(self.err("reserved bytes are not zero".into()));
         }
         Ok(())
+    }
+
+    fn version(&mut self) -> Result<ProductVersion, FormatError> {
+        Ok(ProductVersion(self.u16()?, self.u16()?, self.u16()?))
     }
 
     fn target(&mut self) -> Result<WalTarget, FormatError> {
@@ -128,6 +138,10 @@ fn put_json(out: &mut Vec<u8>, kind: u8, json: &str) {
     out.extend_from_slice(json.as_bytes());
 }
 
+fn put_version(out: &mut Vec<u8>, ProductVersion(major, minor, patch): ProductVersion) {
+    out.extend([major, minor, patch].into_iter().flat_map(u16::to_le_bytes));
+}
+
 fn put_target(out: &mut Vec<u8>, target: &WalTarget) {
     out.extend_from_slice(&target.salts.0);
     out.extend_from_slice(&target.frame.0.to_le_bytes());
@@ -162,7 +176,7 @@ impl Request {
                     | u8::from(hello.read_only) << 1
                     | u8::from(hello.can_pipeline) << 2
                     | u8::from(hello.can_confirm) << 3
-                    | u8::from(hello.knows_causes) << 6
+                    | ALWAYS_SET
                     | u8::from(hello.defers_confirmation) << 7
                     | if let Request::File(operation, _) = self { *operation as u8 } else { 0 };
                 out.extend_from_slice(&[1, flags]);
@@ -172,6 +186,11 @@ impl Request {
                 out.extend_from_slice(&hello.directory.0.to_le_bytes());
                 out.extend_from_slice(&hello.directory.1.to_le_bytes());
                 put_string(&mut out, &hello.name);
+            }
+            Request::Version(version) => {
+                out.extend_from_slice(&[4, IS_VERSION, 0, 0, 0, 0, 0, 0]);
+                put_version(&mut out, *version);
+                out.extend_from_slice(&[0, 0]);
             }
             Request::Acquire { wait_ms } => {
                 out.extend_from_slice(&[2, 0, 0, 0]);
@@ -284,6 +303,10 @@ impl Request {
                          that came with the node"
                     )));
                 }
+                if flags & ALWAYS_SET == 0 {
+                    let error = UnsupportedVersion { program: Counterpart::Extension, version: None };
+                    return Err(r.err(error.to_string()));
+                }
                 let pid = r.u32()?;
                 let page_size = match r.u32()? {
                     0 => None,
@@ -293,14 +316,13 @@ impl Request {
                 };
                 let directory = (r.u64()?, r.u64()?);
                 let name = r.string()?;
-                let [create, read_only, can_pipeline, can_confirm, knows_causes, defers_confirmation] =
-                    [1, 2, 4, 8, 64, 128].map(|bit| flags & bit != 0);
+                let [create, read_only, can_pipeline, can_confirm, defers_confirmation] =
+                    [1, 2, 4, 8, 128].map(|bit| flags & bit != 0);
                 let hello = Hello {
                     create,
                     read_only,
                     can_pipeline,
                     can_confirm,
-                    knows_causes,
                     defers_confirmation,
                     pid,
                     page_size,
@@ -326,9 +348,15 @@ impl Request {
                 return Ok(Request::Commit { token, target });
             }
             4 => {
-                let linger = r.u8()? & 1 != 0;
+                let flags = r.u8()?;
                 r.zeros(6)?;
-                Request::Release { token: r.u64()?, linger }
+                if flags == IS_VERSION {
+                    let version = r.version()?;
+                    r.zeros(2)?;
+                    Request::Version(version)
+                } else {
+                    Request::Release { token: r.u64()?, linger: flags & 1 != 0 }
+                }
             }
             5 => {
                 r.zeros(7)?;
@@ -437,6 +465,9 @@ impl Response {
                 out.extend_from_slice(&welcome.max_transaction.to_le_bytes());
                 out.extend_from_slice(&welcome.wal_limit.to_le_bytes());
                 out.extend_from_slice(&welcome.part_bytes.to_le_bytes());
+                if let Some(version) = welcome.version {
+                    put_version(&mut out, version);
+                }
             }
             Response::Refused(refusal) => {
                 out.extend_from_slice(&[2, refusal.code as u8 | (refusal.cause as u8) << 4]);
@@ -545,6 +576,7 @@ impl Response {
                     part_bytes: r.u32()?,
                     pipelining,
                     can_confirm: features & 4 != 0,
+                    version: if r.at < bytes.len() { Some(r.version()?) } else { None },
                 })
             }
             2 => {

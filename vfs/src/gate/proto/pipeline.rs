@@ -14,7 +14,7 @@ pub const MAX_TURN: usize = MAX_SMALL + MAX_UNDECIDED_BYTES / 512 * (512 + 4);
 /// A node's support for pipelined commits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Pipelining {
-    /// The node is too old for pipelining, or the app didn't announce support for it.
+    /// The app didn't announce support for pipelining.
     #[default]
     Unsupported,
     /// Connections pipeline their commits only if they opt in.

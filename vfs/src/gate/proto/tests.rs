@@ -27,7 +27,6 @@ fn request() -> impl Strategy<Value = Request> {
                     name,
                     can_pipeline: false,
                     can_confirm: false,
-                    knows_causes: false,
                     defers_confirmation: false,
                 })
             }
@@ -46,6 +45,7 @@ fn request() -> impl Strategy<Value = Request> {
         Just(Request::IsConfirmed),
         Just(Request::Heartbeats),
         Just(Request::Output),
+        any::<(u16, u16, u16)>().prop_map(|(a, b, c)| Request::Version(ProductVersion(a, b, c))),
         any::<u64>().prop_map(|token| Request::Confirm { token }),
         any::<(u64, u32)>().prop_map(|(token, wait_ms)| Request::Resume { token, wait_ms }),
         (".{0,80}", ".{0,80}").prop_map(|(app, address)| Request::Claim { app, address }),
@@ -76,6 +76,7 @@ fn response() -> impl Strategy<Value = Response> {
                     part_bytes,
                     pipelining: Default::default(),
                     can_confirm: false,
+                    version: None,
                 })
             }
         ),
@@ -150,7 +151,6 @@ fn another_version_is_refused_by_both_sides_and_says_what_to_do() {
         name: "app".into(),
         can_pipeline: false,
         can_confirm: false,
-        knows_causes: false,
         defers_confirmation: false,
     };
     let welcome = Response::Welcome(Welcome {
@@ -162,6 +162,7 @@ fn another_version_is_refused_by_both_sides_and_says_what_to_do() {
         part_bytes: 1,
         pipelining: Default::default(),
         can_confirm: false,
+        version: None,
     });
     let (mut hello, mut welcome) = (Request::Hello(hello).encode(), welcome.encode());
     for message in [&mut hello, &mut welcome] {

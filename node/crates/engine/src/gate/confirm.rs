@@ -15,7 +15,7 @@
 //! |---|---|---|
 //! | can send Confirm | when a transaction ends without a change | `COMMIT` fails |
 //! | is supervised, has a claim, and [is likely to commit alone](Session::may_defer) | then too, or [`DEFERRED_DELAY`] after the grant if that is earlier | its supervisor ends it |
-//! | is supervised otherwise, or has an earlier extension | before each grant | it gets a new grant |
+//! | is supervised otherwise | before each grant | it gets a new grant |
 
 use super::session::{Session, SessionError};
 use crate::cluster::read_index;

@@ -24,6 +24,10 @@ impl Session {
                 return Err(SessionError::Order("another message than Report after Heartbeats"));
             };
             let heartbeat: AppHeartbeat = serde_json::from_str(&json).map_err(SessionError::Report)?;
+            if pid.is_some_and(|pid| node.apps.versions.is_refused(pid)) {
+                response = HeartbeatResponse::default();
+                continue;
+            }
             response = node.claims.record_heartbeat(self.id, pid, &heartbeat);
             if heartbeat.claim.is_some_and(|claim| node.claims.is_held(claim))
                 && apps::claims::is_sole_voter(&node)

@@ -24,7 +24,11 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Session {
     /// Responds to each report until the connection ends.
-    pub(super) async fn serve_reports(&mut self, mut json: String) -> Result<(), SessionError> {
+    pub(super) async fn serve_reports(
+        &mut self,
+        pid: Option<u32>,
+        mut json: String,
+    ) -> Result<(), SessionError> {
         self.inbox.max = MAX_REPORT;
         loop {
             let (node, session) = (self.node.clone(), self.id);
@@ -32,10 +36,17 @@ impl Session {
                 true => summary(&node),
                 false => {
                     let report: RunReport = serde_json::from_str(&json).map_err(SessionError::Report)?;
-                    let data = node.app_data(&report.app).zip(report.paths.as_ref());
-                    let may_import = data.map(|(data, paths)| data.may_import(paths));
-                    let summary = self.while_app_waits(Box::pin(respond(&node, session, report))).await?;
-                    NodeSummary { may_import, ..summary }
+                    match node.apps.versions.check(session, pid, &report) {
+                        Ok(()) => {
+                            let data = node.app_data(&report.app).zip(report.paths.as_ref());
+                            let may_import = data.map(|(data, paths)| data.may_import(paths));
+                            let summary =
+                                self.while_app_waits(Box::pin(respond(&node, session, report))).await?;
+                            NodeSummary { may_import, ..summary }
+                        }
+                        // A runner shows this at its start. It would take a Refused for a node that is too old.
+                        Err(why) => NodeSummary { conflict: Some(why.to_string()), ..NodeSummary::default() },
+                    }
                 }
             };
             let summary = serde_json::to_string(&summary).map_err(SessionError::Report)?;
@@ -83,7 +94,7 @@ async fn respond(node: &Arc<Node>, session: SessionId, mut report: RunReport) ->
         apps::declare(node, &report.app).await;
         apps::record_start(node, &report).await;
     }
-    let asks = report.version.is_some() && (report.single || report.has_health) && report.ending.is_none();
+    let asks = (report.single || report.has_health) && report.ending.is_none();
     let placement = if asks { apps::locate(node, &report).await } else { Ok(None) };
     let (lacks_leader, mut placement) = (placement.is_err(), placement.ok().flatten());
     if report.single
@@ -152,7 +163,7 @@ fn neighbors(node: &Node) -> Vec<NeighborApp> {
 
 fn summary(node: &Node) -> NodeSummary {
     let (status, config) = (node.raft_status(), node.config());
-    // A learner that hasn't responded yet counts as neither. Earlier versions don't say whether they want a vote.
+    // A learner that hasn't responded yet counts as neither.
     let profiles = lock(&node.names.profiles).clone();
     let learners = status.peers.keys().filter(|id| !status.voters.contains(id));
     let learners = learners.filter(|id| **id == node.id() || profiles.contains_key(id));
@@ -160,6 +171,7 @@ fn summary(node: &Node) -> NodeSummary {
         learners.partition(|id| node.profile(**id).is_some_and(|profile| profile.wants_vote));
     let has_witness = !matches!(*lock(&node.witness), None | Some(WitnessStatus::Refused { .. }));
     NodeSummary {
+        version: Some(env!("CARGO_PKG_VERSION").into()),
         has_witness,
         console: format!("{}://{}/console/", config.http_scheme(), node.peer.http_addr),
         auth: config.auth.is_some(),

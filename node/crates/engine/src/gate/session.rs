@@ -18,17 +18,20 @@ use quire_node_util::process;
 use quire_node_writers::AppProcess;
 use quire_vfs::format::FormatError;
 use quire_vfs::gate::proto::{
-    self, ClaimState, Hello, MAX_SMALL, Pipelining, Refusal, RefusalCode, Request, Response, Welcome,
+    self, ClaimState, Counterpart, Hello, MAX_SMALL, Pipelining, ProductVersion, Refusal, RefusalCode,
+    Request, Response, UnsupportedVersion, Welcome,
 };
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, SimplexStream};
 use tokio::time::{Instant, timeout};
-use tracing::{debug, trace};
+use tracing::{debug, trace, warn};
 
 /// The first message must come within this time.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// A runner that has requested a claim is logged if it hasn't reported after this time.
+const REPORT_NOTICE_DELAY: Duration = Duration::from_secs(10);
 /// Timeout for the rest of a message, once its first bytes have arrived.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A session that requests the lease again within this time is retrying the same transaction.
@@ -88,6 +91,14 @@ impl Inbox {
             }
         }
     }
+
+    /// Takes the Version that has arrived with Hello, if there is one.
+    fn take_version(&mut self) -> Option<ProductVersion> {
+        let end = 4 + proto::message_length(*self.buffer.first_chunk()?, self.max).ok()?;
+        let Request::Version(version) = Request::decode(self.buffer.get(4..end)?).ok()? else { return None };
+        let _ = self.buffer.split_to(end);
+        Some(version)
+    }
 }
 
 pub(super) struct Session {
@@ -115,8 +126,8 @@ pub(super) struct Session {
     pub(super) deferred: Option<DeferredCheck>,
     /// Whether such an app's last transaction has changed nothing.
     pub(super) was_unchanged: bool,
-    /// Whether the app can read the causes of refusals.
-    knows_causes: bool,
+    /// The version of the app's extension, if that has stated it.
+    version: Option<ProductVersion>,
     /// Whether the node itself writes, to a database that was named in a request. An app comes by a path instead.
     pub(super) by_name: bool,
     pub(super) last_grant: Option<LastGrant>,
@@ -158,7 +169,7 @@ impl Session {
             defers_confirmation: false,
             deferred: None,
             was_unchanged: false,
-            knows_causes: false,
+            version: None,
             by_name: false,
             last_grant: None,
             awaited_index: 0,
@@ -209,6 +220,7 @@ impl Session {
             part_bytes: self.node.part_bytes(),
             pipelining: Pipelining::Unsupported,
             can_confirm: self.can_confirm || self.defers_confirmation,
+            version: self.version.map(|_| ProductVersion::CURRENT),
         }
     }
 }
@@ -231,10 +243,11 @@ pub(crate) async fn run(
         Ok(Some(bytes)) => Request::decode(&bytes),
         Err(error) => return Err(error),
     };
+    session.version = session.inbox.take_version();
     let hello = match hello {
         Ok(Request::Hello(hello)) => hello,
         Ok(Request::File(operation, hello)) => return session.serve_file(operation, &hello).await,
-        Ok(Request::Claim { app, address }) => return session.claim(app, address).await,
+        Ok(Request::Claim { app, address }) => return session.claim(pid, app, address).await,
         Ok(Request::Files { claim, database }) => return session.serve_flushes(claim, database).await,
         Ok(Request::CatchUp { databases }) => return session.serve_catch_up(&databases).await,
         Ok(Request::Heartbeats) => {
@@ -248,7 +261,8 @@ pub(crate) async fn run(
             return result;
         }
         Ok(Request::Report(json)) => {
-            let result = Box::pin(session.serve_reports(json)).await;
+            let result = Box::pin(session.serve_reports(pid, json)).await;
+            session.node.apps.versions.disconnect(id);
             if session.node.apps.depart(id) {
                 crate::cluster::apps::store(&session.node).await;
             }
@@ -261,12 +275,12 @@ pub(crate) async fn run(
         }
         Ok(_) => return Err(SessionError::Order("the first message was not Hello")),
         Err(error) => {
-            let refusal = Refusal::new(RefusalCode::Invalid, error.to_string());
+            warn!(pid, "refused a connection: {}", error.reason);
+            let refusal = Refusal::new(RefusalCode::Invalid, &error.reason);
             session.send(&Response::Refused(refusal)).await?;
             return Err(error.into());
         }
     };
-    session.knows_causes = hello.knows_causes;
     let database = match session.open(&hello).await {
         Ok(database) => database,
         Err(refusal) => {
@@ -284,10 +298,19 @@ pub(crate) async fn run(
     result
 }
 
+/// Waits for the report that states the version of a runner that has requested a claim.
+async fn check_runner(node: &Node, pid: Option<u32>, app: &str) -> Result<(), UnsupportedVersion> {
+    let checked = || node.apps.versions.wait_for(pid, app);
+    if let Ok(result) = timeout(REPORT_NOTICE_DELAY, checked()).await {
+        return result;
+    }
+    warn!(app, pid, "a runner gets no claim, as it sends no reports: restart it with the node's `quire`");
+    checked().await
+}
+
 impl Session {
     pub(super) async fn send(&mut self, response: &Response) -> Result<(), SessionError> {
-        let earlier_form = if self.knows_causes { None } else { response.without_cause() };
-        let bytes = earlier_form.as_ref().unwrap_or(response).encode();
+        let bytes = response.encode();
         timeout(MESSAGE_TIMEOUT, self.out.write_all(&bytes)).await.map_err(|_| SessionError::TimedOut)??;
         Ok(())
     }
@@ -327,8 +350,12 @@ impl Session {
     }
 
     /// Serves a connection that requests an app's claim (`quire run --single`), and reports each change of its state.
-    async fn claim(&mut self, app: String, address: String) -> Result<(), SessionError> {
-        let mut claim = Claim::new(self.node.clone(), self.id, app, address);
+    async fn claim(&mut self, pid: Option<u32>, app: String, address: String) -> Result<(), SessionError> {
+        let node = self.node.clone();
+        if let Err(why) = self.while_app_waits(check_runner(&node, pid, &app)).await? {
+            return self.send(&Response::Claim(ClaimState::Lost(why.to_string()))).await;
+        }
+        let mut claim = Claim::new(node, self.id, app, address);
         let mut state = claim.state();
         let mut renewing = Box::pin(claim.acquire_and_renew());
         loop {
@@ -353,6 +380,9 @@ impl Session {
     }
 
     pub(super) async fn open(&mut self, hello: &Hello) -> Result<Arc<Database>, Refusal> {
+        Counterpart::Extension
+            .check(Some(self.version.unwrap_or(ProductVersion::UNSTATED)))
+            .inspect_err(|why| warn!(pid = hello.pid, "refused a connection: {why}"))?;
         let invalid = |why: String| Refusal::new(RefusalCode::Invalid, why);
         let identity = self.node.registry().directory_identity();
         if identity.is_ok_and(|identity| identity != hello.directory) {
@@ -391,6 +421,7 @@ impl Session {
             let response = match request {
                 Request::Hello(_)
                 | Request::File(..)
+                | Request::Version(_)
                 | Request::Claim { .. }
                 | Request::Files { .. }
                 | Request::Flushed(_)

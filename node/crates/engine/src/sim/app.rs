@@ -187,12 +187,12 @@ impl App {
         self.name != super::SOLO || self.world.inner().solo_owner == self.node
     }
 
-    /// Every third app is like a supervised program, or has an earlier extension.
+    /// Every third app is like a supervised program.
     fn can_confirm(&self) -> bool {
         !(self.node + self.slot).is_multiple_of(3)
     }
 
-    /// Of those, some have an extension that never sends a transaction again.
+    /// Of those, some never send a transaction again.
     fn can_resume(&self) -> bool {
         self.can_confirm() || !self.slot.is_multiple_of(5)
     }
@@ -222,7 +222,6 @@ impl App {
             name: self.name.into(),
             can_pipeline: self.is_pipelined(),
             can_confirm: self.can_confirm(),
-            knows_causes: self.can_confirm(),
             defers_confirmation: false,
         };
         match self.request(&mut stream, &Request::Hello(hello).encode(), OPEN_TIMEOUT, "open").await? {

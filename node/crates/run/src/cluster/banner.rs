@@ -38,33 +38,25 @@ impl Banner {
         Banner { is_quiet: args.quiet, databases: Some(printable(&databases)), voters: 0 }
     }
 
-    /// The lines to print for a node's summary. `summary` is `None` if the node is too old to send one.
-    pub(crate) fn update(&mut self, summary: Option<&NodeSummary>) -> Vec<String> {
+    /// The lines to print for a node's summary.
+    pub(crate) fn update(&mut self, summary: &NodeSummary) -> Vec<String> {
         let mut lines = Vec::new();
         if self.is_quiet {
             return lines;
         }
         if let Some(databases) = self.databases.take() {
             lines.push(format!("databases: {databases}"));
-            match summary {
-                Some(summary) => {
-                    let login = match summary {
-                        NodeSummary { local_auth: true, .. } => " (log in with `quire console`)",
-                        NodeSummary { auth: true, .. } => " (login required)",
-                        _ => "",
-                    };
-                    lines.push(format!("console: {}{login}", summary.console));
-                    lines.push(format!("data: {}", durability(summary)));
-                }
-                None => {
-                    lines.push("the node runs an earlier version; `quire status` shows its cluster".into())
-                }
-            }
+            let login = match summary {
+                NodeSummary { local_auth: true, .. } => " (log in with `quire console`)",
+                NodeSummary { auth: true, .. } => " (login required)",
+                _ => "",
+            };
+            lines.push(format!("console: {}{login}", summary.console));
+            lines.push(format!("data: {}", durability(summary)));
         }
-        if let Some(&NodeSummary { voters, has_witness, .. }) = summary
-            && std::mem::replace(&mut self.voters, voters) != 2
-            && voters == 2
-            && !has_witness
+        if std::mem::replace(&mut self.voters, summary.voters) != 2
+            && summary.voters == 2
+            && !summary.has_witness
         {
             lines.push(TWO_VOTERS_WARNING.into());
         }
@@ -114,21 +106,14 @@ mod tests {
             "console: https://a:4001/console/ (login required)",
             "data: 3 nodes (2 needed), 1 read replica, with an archive",
         ];
-        assert_eq!(banner.update(Some(&summary)), expected);
-        let warnings = [3, 2, 2, 3, 2].map(|count| banner.update(Some(&voters(count))).len());
+        assert_eq!(banner.update(&summary), expected);
+        let warnings = [3, 2, 2, 3, 2].map(|count| banner.update(&voters(count)).len());
         assert_eq!(warnings, [0, 1, 0, 0, 1]);
     }
 
     #[test]
     fn two_voters_with_a_witness_get_no_warning() {
-        let lines = banner().update(Some(&NodeSummary { has_witness: true, archive: true, ..voters(2) }));
+        let lines = banner().update(&NodeSummary { has_witness: true, archive: true, ..voters(2) });
         assert_eq!(lines[2..], ["data: 2 nodes and a witness, with an archive"]);
-    }
-
-    #[test]
-    fn nothing_is_guessed_about_an_older_node() {
-        let mut banner = banner();
-        assert!(banner.update(None)[1].contains("earlier version"));
-        assert!(banner.update(None).is_empty());
     }
 }

@@ -12,10 +12,9 @@ use anyhow::bail;
 use quire_node_apps::{CatchUpStatus, printable};
 use quire_node_local::channel::GateChannel;
 use quire_node_local::{note, paths};
-use quire_vfs::gate::proto::{Hello, ReadGoal, RefusalCode, Request, Response};
+use quire_vfs::gate::proto::{Request, Response};
 use quire_vfs::shim::vfs::SOCKET;
 use std::cell::Cell;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -25,8 +24,6 @@ use tokio::time::{Instant, sleep};
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay before the node is asked again, and between checks of its progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a node of an earlier version may take for one database, before it is asked again.
-const READ_TIMEOUT_MS: u32 = 2000;
 
 /// Waits for the node before each start of the app.
 pub(crate) struct CatchUpWaiter<'a> {
@@ -116,48 +113,6 @@ impl<'a> CatchUpWaiter<'a> {
             let Ok(next) = channel.receive().await else { return Ok(false) };
             response = next;
         }
-        // A node of an earlier version refuses the request, but can serve a linearizable read of each database.
-        for name in names {
-            if let Some(why) = self.read_newest(name).await? {
-                status.send_replace(Some(CatchUpStatus {
-                    caught_up: false,
-                    progress: Some(why),
-                    may_start: true,
-                }));
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Waits until one database has caught up. Returns the reason if that takes too long.
-    async fn read_newest(&self, name: String) -> anyhow::Result<Option<String>> {
-        let directory = self.directory.metadata()?;
-        let hello = Request::Hello(Hello {
-            create: false,
-            read_only: true,
-            can_pipeline: false,
-            can_confirm: false,
-            knows_causes: false,
-            defers_confirmation: false,
-            pid: std::process::id(),
-            page_size: None,
-            directory: (directory.dev(), directory.ino()),
-            name,
-        });
-        let mut channel = GateChannel::open(&self.directory.join(SOCKET), &hello).await?;
-        loop {
-            match channel.receive().await? {
-                Response::Welcome(_) => {
-                    channel.send(&Request::Read { goal: ReadGoal::Newest, wait_ms: READ_TIMEOUT_MS }).await?;
-                }
-                Response::Refused(refusal) if refusal.code == RefusalCode::Unavailable => {
-                    return Ok(Some(refusal.message));
-                }
-                // Waiting doesn't help a database that is missing or fenced.
-                Response::Reached { .. } | Response::Refused(_) => return Ok(None),
-                other => bail!("malformed response from the node: {other:?}"),
-            }
-        }
+        bail!("malformed response from the node: {response:?}")
     }
 }

@@ -60,11 +60,6 @@ impl ClaimRequest {
                     self.is_granted = matches!(state, ClaimState::Holds(_));
                     return Ok(state);
                 }
-                (Ok(Response::Refused(refusal)), _) => {
-                    bail!(
-                        "the node runs an earlier version of Quire, which has no --single; upgrade it ({refusal})"
-                    )
-                }
                 (Ok(other), _) => bail!("malformed response from the node: {other:?}"),
                 (Err(error), _) if error.is::<io::Error>() => {
                     (self.channel, self.retry_at) = (None, Instant::now() + RETRY_DELAY);

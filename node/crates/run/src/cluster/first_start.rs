@@ -65,19 +65,18 @@ pub(crate) struct FirstStart {
 impl FirstStart {
     /// Announces this machine's data. Call it before the node is started.
     pub(crate) fn announce(args: &RunConfig, config: &Config) -> FirstStart {
-        let RunReport { app, single, paths: path_names, data, .. } = identity::describe(args);
+        let RunReport { app, single, paths: path_names, data, version, .. } = identity::describe(args);
         let files = (!args.files.is_empty()).then(|| format!("{app}{FILES_SUFFIX}"));
         let is_new_node = !may_exist(&config.data_dir.join("identity"));
         let mut start = FirstStart {
             directory: config.data_dir.join("db"),
             names: data.into_iter().chain(files).collect(),
-            // A node up to 0.6.0 takes it for the other question, rather than for a report.
             question: RunReport {
                 app,
                 single,
                 paths: path_names,
                 asks_for_imports: true,
-                asks_for_startup: true,
+                version,
                 ..RunReport::default()
             },
             has_files_flag: !args.files.is_empty(),
@@ -183,7 +182,7 @@ impl FirstStart {
         if self.names.is_empty() || !self.question.single && !self.is_new_here {
             return None;
         }
-        let summary = report::ask(&self.directory.join(SOCKET), &self.question).await?;
+        let summary = report::ask(&self.directory.join(SOCKET), Some(&self.question)).await.ok()?;
         summary.may_import.is_none().then_some(summary)
     }
 

@@ -24,8 +24,6 @@ pub(crate) struct HeartbeatState {
     /// The last heartbeat that has got a response, has failed, or is overdue.
     pub sent: AppHeartbeat,
     pub response: Option<HeartbeatResponse>,
-    /// Whether the node is of 0.4.0 or earlier. Its claims have no known expiry, and no sidecars.
-    pub is_unsupported: bool,
     /// When the processes under that heartbeat's claim must be killed.
     pub kill_at: Option<Instant>,
     /// Whether that claim is lost, or is about to expire.
@@ -115,10 +113,8 @@ async fn send_all(
     loop {
         let (sent, sent_at) = (next.borrow_and_update().clone(), Instant::now());
         if sent.claim != state.sent.claim {
-            let kill_at =
-                sent.claim.filter(|_| !state.is_unsupported).map(|_| sent_at + EXPIRY - KILL_MARGIN);
-            state =
-                HeartbeatState { kill_at, is_unsupported: state.is_unsupported, ..HeartbeatState::default() };
+            let kill_at = sent.claim.map(|_| sent_at + EXPIRY - KILL_MARGIN);
+            state = HeartbeatState { kill_at, ..HeartbeatState::default() };
         }
         state.sent = sent.clone();
         state.response.take_if(|previous| !previous.outlasts_stalls);
@@ -143,9 +139,8 @@ async fn send_all(
 }
 
 impl HeartbeatState {
-    fn record(&mut self, result: anyhow::Result<Option<HeartbeatResponse>>, sent_at: Instant) {
-        self.is_unsupported = result.as_ref().map_or(self.is_unsupported, Option::is_none);
-        (self.response, self.is_stalled) = (result.ok().flatten(), false);
+    fn record(&mut self, result: anyhow::Result<HeartbeatResponse>, sent_at: Instant) {
+        (self.response, self.is_stalled) = (result.ok(), false);
         match self.response.as_ref().filter(|response| response.valid_ms > 0) {
             Some(response) => {
                 let valid = Duration::from_millis(response.valid_ms).min(EXPIRY).saturating_sub(KILL_MARGIN);
@@ -153,18 +148,17 @@ impl HeartbeatState {
                 (self.kill_at, self.has_sidecars) = (Some(start + valid), response.sidecars > 0);
                 self.is_lost |= valid < TERMINATE_MARGIN;
             }
-            None if self.is_unsupported => self.kill_at = None,
             None => self.is_lost = self.sent.claim.is_some(),
         }
     }
 }
 
-/// Sends one heartbeat. `None` if the node refuses heartbeats.
+/// Sends one heartbeat.
 async fn exchange(
     socket: &Path,
     channel: &mut Option<GateChannel>,
     heartbeat: &AppHeartbeat,
-) -> anyhow::Result<Option<HeartbeatResponse>> {
+) -> anyhow::Result<HeartbeatResponse> {
     // The connection may be to a node that has been restarted since.
     if let Some(open) = channel
         && let Ok(response) = send(open, heartbeat).await
@@ -173,23 +167,26 @@ async fn exchange(
     }
     *channel = None;
     let mut new = GateChannel::open(socket, &Request::Heartbeats).await?;
-    let Response::Summary(_) = new.receive().await? else { return Ok(None) };
+    receive(&mut new).await?;
     send(channel.insert(new), heartbeat).await
 }
 
-async fn send(
-    channel: &mut GateChannel,
-    heartbeat: &AppHeartbeat,
-) -> anyhow::Result<Option<HeartbeatResponse>> {
+async fn send(channel: &mut GateChannel, heartbeat: &AppHeartbeat) -> anyhow::Result<HeartbeatResponse> {
     channel.send(&Request::Report(serde_json::to_string(heartbeat)?)).await?;
-    let Response::Summary(json) = channel.receive().await? else { return Ok(None) };
-    Ok(Some(serde_json::from_str(&json)?))
+    receive(channel).await
+}
+
+async fn receive(channel: &mut GateChannel) -> anyhow::Result<HeartbeatResponse> {
+    match channel.receive().await? {
+        Response::Summary(json) => Ok(serde_json::from_str(&json)?),
+        other => anyhow::bail!("malformed response from the node: {other:?}"),
+    }
 }
 
 /// Sends one heartbeat on a connection of its own.
 pub(crate) async fn send_once(
     data_dir: &Path,
     heartbeat: &AppHeartbeat,
-) -> anyhow::Result<Option<HeartbeatResponse>> {
+) -> anyhow::Result<HeartbeatResponse> {
     exchange(&data_dir.join("db").join(SOCKET), &mut None, heartbeat).await
 }

@@ -1,6 +1,6 @@
 //! An app's name in the cluster, and the checks that it neither changes by accident nor is another app's. Without a
-//! flag, the name derives from the command line as in all earlier versions, so that old and new runners contend for the
-//! same claim.
+//! flag, the name derives from the command line. That rule never changes, as the name is that of the app's record and
+//! claim.
 //!
 //! A new name is refused if the runner has the command line or a `--files` path of a known app; giving the name to
 //! both `--single` and `--app` overrides that. A shared database doesn't make two runners one app. So an app whose
@@ -109,7 +109,7 @@ pub(crate) async fn check(args: &RunConfig, data_dir: &Path) -> anyhow::Result<b
     let other_names = data_names(args).skip(1).flatten().take(MAX_LISTED).collect();
     let check = NameCheck { is_linked, other_names, default_name: default_name(args) };
     let run = RunReport { name_check: Some(check), ..describe(args) };
-    let summary = report::ask(&directory.join(SOCKET), &run).await.unwrap_or_default();
+    let summary = report::ask(&directory.join(SOCKET), Some(&run)).await?;
     // Giving the name twice confirms it.
     if let Some(why) = summary.conflict.filter(|_| args.single != args.app_name) {
         bail!("{}", printable(&why));

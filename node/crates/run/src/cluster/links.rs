@@ -187,7 +187,7 @@ impl AppLinks {
         let mut run = RunReport { ending: Some(Ending::Failed), ..self.run.clone() };
         run.record_exit(faults::exit_of(error));
         let socket = self.data_dir.join("db").join(SOCKET);
-        let _ = timeout(report::FINISH_TIMEOUT, report::ask(&socket, &run)).await;
+        let _ = timeout(report::FINISH_TIMEOUT, report::ask(&socket, Some(&run))).await;
     }
 }
 

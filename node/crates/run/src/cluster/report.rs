@@ -1,5 +1,5 @@
 //! Sends the app's state to the node, and receives the node's summary ([`quire_node_apps`]). The node may be
-//! restarting, or of a version that refuses reports; the app runs anyway.
+//! restarting; the app runs anyway.
 
 use super::banner::Banner;
 use quire_node_apps::{AppPhase, NodeSummary, RunReport};
@@ -7,7 +7,7 @@ use quire_node_local::channel::GateChannel;
 use quire_node_local::{faults, note};
 use quire_node_proxy::timer::SharedCounts;
 use quire_node_util::lock::lock;
-use quire_vfs::gate::proto::{Request, Response};
+use quire_vfs::gate::proto::{Counterpart, ProductVersion, Request, Response, UnsupportedVersion};
 use quire_vfs::shim::vfs::SOCKET;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,9 +15,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-/// How often the summary is refreshed, or the connection retried, while the report doesn't change.
+/// How often the summary is refreshed while the report doesn't change.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while only the summary shows where the app runs.
+/// The same while only the summary shows where the app runs, and while the node is down, as a claim waits for a report.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the app's start waits for the first response. A late response still prints the banner.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
@@ -66,50 +66,70 @@ async fn open(socket: &Path) -> std::io::Result<GateChannel> {
     GateChannel::open(socket, &Request::Report(String::new())).await
 }
 
-/// The response to a report; `None` if the node refuses reports.
-async fn receive(channel: &mut GateChannel) -> anyhow::Result<Option<NodeSummary>> {
-    match channel.receive().await? {
-        Response::Summary(json) => Ok(Some(serde_json::from_str(&json)?)),
-        _ => Ok(None),
-    }
+/// The response to a report. Fails with [`UnsupportedVersion`] if the node is too old.
+async fn receive(channel: &mut GateChannel) -> anyhow::Result<NodeSummary> {
+    let summary: NodeSummary = match channel.receive().await? {
+        Response::Summary(json) => serde_json::from_str(&json)?,
+        _ => return Err(UnsupportedVersion { program: Counterpart::Node, version: None }.into()),
+    };
+    Counterpart::Node.check(match &summary.version {
+        Some(version) => ProductVersion::parse(version),
+        None => summary.has_passed_release.map(|_| ProductVersion::UNSTATED),
+    })?;
+    Ok(summary)
 }
 
-/// Sends one report, until the node responds.
-pub(super) async fn ask(socket: &Path, report: &RunReport) -> Option<NodeSummary> {
+/// Sends one report, or none, until the node responds.
+pub(super) async fn ask(
+    socket: &Path,
+    report: Option<&RunReport>,
+) -> Result<NodeSummary, UnsupportedVersion> {
     let attempt = async || {
         let mut channel = open(socket).await?;
-        if receive(&mut channel).await?.is_none() {
-            return Ok(None);
-        }
+        let summary = receive(&mut channel).await?;
+        let Some(report) = report else { return Ok(summary) };
         channel.send(&Request::Report(serde_json::to_string(report)?)).await?;
         receive(&mut channel).await
     };
     loop {
-        match attempt().await {
-            Ok(summary) => return summary,
-            Err(_) => sleep(OBSERVE_INTERVAL).await,
+        match attempt().await.map_err(anyhow::Error::downcast) {
+            Ok(summary) => return Ok(summary),
+            Err(Ok(unsupported)) => return Err(unsupported),
+            Err(Err(_)) => sleep(OBSERVE_INTERVAL).await,
         }
     }
 }
 
-/// Asks the node of a data directory how far its runner for an app has come. `None` if the node doesn't respond.
+/// Waits until the node responds, and fails if it is too old.
+pub(crate) async fn check_node(data_dir: &Path) -> Result<(), UnsupportedVersion> {
+    let socket = data_dir.join("db").join(SOCKET);
+    ask(&socket, None).await.map(drop)
+}
+
+/// Asks the node of a data directory how far its runner for an app has come. `None` if the node doesn't respond, or is too
+/// old.
 pub fn app_startup(data_dir: &Path, app: &str) -> Option<NodeSummary> {
-    let question = RunReport { app: app.to_owned(), asks_for_startup: true, ..RunReport::default() };
+    let version = Some(env!("CARGO_PKG_VERSION").into());
+    let question = RunReport { app: app.to_owned(), version, asks_for_startup: true, ..RunReport::default() };
     let socket = data_dir.join("db").join(SOCKET);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    runtime.block_on(async { timeout(FINISH_TIMEOUT, ask(&socket, &question)).await }).ok()?
+    runtime.block_on(async { timeout(FINISH_TIMEOUT, ask(&socket, Some(&question))).await }).ok()?.ok()
 }
 
 impl Reporter {
     async fn run(mut self) {
+        let mut has_warned = false;
         loop {
-            if self.exchange().await.is_err() {
+            if let Err(error) = self.exchange().await {
+                if error.is::<UnsupportedVersion>() && !std::mem::replace(&mut has_warned, true) {
+                    note!("{error}");
+                }
                 // This also wakes `start`, so that an unreachable node doesn't delay the app's start.
                 self.summary.send_modify(|summary| {
                     summary.iter_mut().for_each(|it| (it.placement, it.lacks_leader) = (None, true));
                 });
             }
-            if self.report.borrow().ending.is_some() || !self.wait().await {
+            if self.report.borrow().ending.is_some() || !self.wait(OBSERVE_INTERVAL).await {
                 return;
             }
         }
@@ -121,10 +141,11 @@ impl Reporter {
         let (mut is_first, mut is_last) = (true, false);
         loop {
             let summary = receive(&mut channel).await?;
-            self.banner.update(summary.as_ref()).iter().for_each(|line| note!("{line}"));
-            let is_refused = summary.is_none();
-            self.summary.send_replace(summary);
-            if is_refused || is_last || !std::mem::take(&mut is_first) && !self.wait().await {
+            self.banner.update(&summary).iter().for_each(|line| note!("{line}"));
+            self.summary.send_replace(Some(summary));
+            let observes = self.report.borrow().phase.is_some_and(AppPhase::observes);
+            let interval = if observes { OBSERVE_INTERVAL } else { POLL_INTERVAL };
+            if is_last || !std::mem::take(&mut is_first) && !self.wait(interval).await {
                 return Ok(());
             }
             let responses =
@@ -137,9 +158,7 @@ impl Reporter {
     }
 
     /// Waits until the next report is due. Returns false if the report's sender was dropped.
-    async fn wait(&mut self) -> bool {
-        let observes = self.report.borrow().phase.is_some_and(AppPhase::observes);
-        let interval = if observes { OBSERVE_INTERVAL } else { POLL_INTERVAL };
+    async fn wait(&mut self, interval: Duration) -> bool {
         !matches!(timeout(interval, self.report.changed()).await, Ok(Err(_)))
     }
 }

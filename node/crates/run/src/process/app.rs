@@ -25,7 +25,7 @@ use quire_node_apps::heartbeat::AppHeartbeat;
 use quire_node_apps::machine::ProxyAccess;
 use quire_node_apps::record::OwnListeners;
 use quire_node_apps::release::{PassedReleases, StartOrigin};
-use quire_node_apps::{AppPhase, Ending, Placement, RunReport, Whereabouts};
+use quire_node_apps::{AppPhase, Ending, Placement, RunReport};
 use quire_node_core::faults::FaultCause;
 use quire_node_files::{self as files, Files, FlushServer};
 use quire_node_local::{faults, note};
@@ -240,17 +240,12 @@ impl App<'_> {
             is_current.then(|| state.response.clone())
         });
         let response = response.await.unwrap_or_default();
-        if let Some(origin) = response.origin {
-            return (origin, response.releases);
-        }
-        // The node is of 0.5.0 or earlier.
-        let is_move = self.placement().is_some_and(|it| it.target == Whereabouts::Here && it.is_moving_out);
-        (if is_move { StartOrigin::Move } else { StartOrigin::Other }, response.releases)
+        (response.origin.unwrap_or(StartOrigin::Other), response.releases)
     }
 
-    /// Whether this machine's release has passed somewhere. A node up to 0.6.0 never tries one, so there all count as passed.
+    /// Whether this machine's release has passed somewhere.
     pub(super) fn has_passed_release(&self) -> bool {
-        self.summaries.borrow().as_ref().is_some_and(|summary| summary.has_passed_release != Some(false))
+        self.summaries.borrow().as_ref().is_some_and(|summary| summary.has_passed_release == Some(true))
     }
 
     /// See [`RunReport::variables_digest`]. The key is derived from the cluster's, so all machines have the same.

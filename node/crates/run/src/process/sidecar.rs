@@ -13,7 +13,7 @@ use crate::cluster::banner::Banner;
 use crate::cluster::heartbeat::{self, HeartbeatState, Heartbeats};
 use crate::cluster::identity;
 use crate::cluster::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF, WAIT_NOTICE_DELAY};
-use crate::cluster::report::Reporting;
+use crate::cluster::report::{self, Reporting};
 use crate::config::RunConfig;
 use crate::databases::directory::AppDirectory;
 use crate::system::stop;
@@ -32,7 +32,8 @@ use quire_vfs::gate::proto::MAX_REPORT;
 use quire_vfs::shim::vfs::SOCKET;
 use std::cell::Cell;
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
@@ -99,6 +100,24 @@ fn primary(state: &HeartbeatState) -> Option<&AppHeartbeat> {
     state.response.as_ref()?.primary.as_ref()
 }
 
+/// Fails if this user may not use the node, or the node is too old. Doesn't wait for one that is down.
+async fn check_node(data_dir: &Path, first: &AppHeartbeat) -> anyhow::Result<()> {
+    let Ok(sent) = timeout(WAIT_NOTICE_DELAY, heartbeat::send_once(data_dir, first)).await else {
+        return Ok(());
+    };
+    match sent.map_err(anyhow::Error::downcast::<std::io::Error>) {
+        Err(Ok(error)) if error.kind() == ErrorKind::PermissionDenied => {
+            bail!(
+                "can't use the node in {}: {error}. Run this as the user of {}",
+                data_dir.display(),
+                first.app
+            )
+        }
+        Err(Ok(_)) => Ok(()),
+        _ => Ok(timeout(WAIT_NOTICE_DELAY, report::check_node(data_dir)).await.unwrap_or(Ok(()))?),
+    }
+}
+
 /// Runs a job once, or a worker whenever the app is here. Returns the exit status. If `checked` is an error, this only
 /// reports that.
 pub(crate) async fn run(
@@ -109,14 +128,7 @@ pub(crate) async fn run(
 ) -> anyhow::Result<u8> {
     let (mut signals, relay) = (Signals::new()?, Relay::new()?);
     let first = AppHeartbeat { app: app.to_owned(), ..AppHeartbeat::default() };
-    // Fails at once if this user may not use the node.
-    if let Ok(Err(error)) = timeout(WAIT_NOTICE_DELAY, heartbeat::send_once(&config.data_dir, &first)).await
-        && error
-            .downcast_ref()
-            .is_some_and(|it: &std::io::Error| it.kind() == std::io::ErrorKind::PermissionDenied)
-    {
-        bail!("can't use the node in {}: {error}. Run this as the user of {app}", config.data_dir.display());
-    }
+    check_node(&config.data_dir, &first).await?;
     let name = format!("{app}.{}", if args.restart { "worker" } else { "job" });
     let report = watch::Sender::new(RunReport {
         app: args.app_name.clone().unwrap_or(name),
@@ -269,11 +281,6 @@ impl Sidecar<'_> {
     async fn explain_wait(&self) -> anyhow::Result<()> {
         let app = self.app;
         let located = self.heartbeats.wait_for(|state| {
-            if state.is_unsupported {
-                return Some(Err(anyhow!(
-                    "the node runs an earlier version of Quire, which has no --with; upgrade it"
-                )));
-            }
             let response = state.response.as_ref()?;
             match response.holder? {
                 Whereabouts::Elsewhere => Some(Ok(response.holder_name.clone())),
@@ -284,17 +291,12 @@ impl Sidecar<'_> {
             }
         });
         let located = timeout(JOB_TIMEOUT, located).await.unwrap_or_else(|_| {
-            Err(match self.heartbeats.state().response.map(|it| (it.holder, it.primary)) {
+            Err(match self.heartbeats.state().response.map(|it| it.holder) {
                 None => anyhow!(
                     "no node responds in {}; start it, or give its --data-dir",
                     self.config.data_dir.display()
                 ),
-                Some((Some(Whereabouts::Here), None)) => {
-                    anyhow!(
-                        "the `quire run` of {app} is of an earlier version, which has no --with; restart it"
-                    )
-                }
-                Some((None, _)) => anyhow!("no leader says where {app} runs; see `quire status`"),
+                Some(None) => anyhow!("no leader says where {app} runs; see `quire status`"),
                 Some(_) => anyhow!("{app} runs on no node; see `quire status`"),
             })
         });
@@ -368,7 +370,7 @@ impl Sidecar<'_> {
             };
             let error = tokio::select! {
                 response = heartbeat::send_once(data_dir, &flush) => {
-                    response.ok().flatten().map_or(Some("the node has ended".into()), |response| response.flush_error)
+                    response.map_or(Some("the node has ended".into()), |response| response.flush_error)
                 }
                 () = self.heartbeats.wait_lost(claim) => Some("the app has lost its claim".into()),
             };

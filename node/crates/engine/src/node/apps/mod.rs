@@ -8,6 +8,7 @@ pub(crate) mod claims;
 pub(crate) mod jobs;
 mod move_ages;
 pub(crate) mod output;
+mod versions;
 
 use super::Node;
 use crate::runtime::clock;
@@ -25,6 +26,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
+use versions::RunnerVersions;
 
 /// Maximum number of runners that a node's report lists, and of departed ones. Services come first.
 const MAX_LISTED: usize = 100;
@@ -43,9 +45,8 @@ struct Connected {
 }
 
 impl Connected {
-    /// Runners of 0.3.0 and earlier are never silent, so that they keep their claims as before.
     fn is_silent(&self) -> bool {
-        self.report.version.is_some() && clock::since(self.reported_at) >= SILENCE_TIMEOUT
+        clock::since(self.reported_at) >= SILENCE_TIMEOUT
     }
 
     fn full_report(&self) -> RunReport {
@@ -70,6 +71,7 @@ pub(crate) struct LocalApps {
     /// By app, what its proxies on this machine have counted since the node's start. It outlasts the runners.
     responses: Mutex<BTreeMap<String, ResponseCounts>>,
     pub(crate) move_ages: MoveAges,
+    pub(crate) versions: RunnerVersions,
     /// Held while the file is written.
     storing: Mutex<()>,
     /// Held while this node sends a declaration, so that they arrive in order.
@@ -83,8 +85,8 @@ impl LocalApps {
         let path = directory.join("apps");
         let departed = std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         let runners = Mutex::new(Runners { departed: departed.unwrap_or_default(), ..Runners::default() });
-        let (claims, responses, move_ages, storing, declaring, writing) = Default::default();
-        LocalApps { path, runners, claims, responses, move_ages, storing, declaring, writing }
+        let (claims, responses, move_ages, versions, storing, declaring, writing) = Default::default();
+        LocalApps { path, runners, claims, responses, move_ages, versions, storing, declaring, writing }
     }
 
     /// Writes the file. Blocks.
