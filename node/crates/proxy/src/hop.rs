@@ -8,8 +8,8 @@
 //!
 //! The client's bytes follow. Any client can send a preamble, so the addresses are trusted only with a valid MAC, whose
 //! key the nodes derive from the cluster key. Otherwise the sender itself counts as the client, as it does in version
-//! 1, `"\0quire run 1\n"`, where the client's bytes follow the preamble directly. A `quire run` that only knows version
-//! 1 closes the connection at the preamble of version 2.
+//! 1, `"\0quire run 1\n"`, where the client's bytes follow the preamble directly. Only a standby of 0.7.0 still sends
+//! that, after its attempt with version 2 has failed.
 //!
 //! Clients of `--forward` use version 3. They go to the same address, as a preamble can't be told from the bytes of an
 //! arbitrary protocol. The MAC must be valid, since `--listen` may be public while a `--forward` isn't.
@@ -24,13 +24,12 @@
 //! A proxy at its limit may send a 503 response in place of the random bytes.
 
 use super::reply::AT_LIMIT;
-use super::socket::{CONNECT_TIMEOUT, dial, keep_alive, peek};
+use super::socket::{dial, keep_alive, peek};
 use ring::hmac;
 use std::io;
 use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::time::Instant;
 
 /// No HTTP or TLS connection begins with a preamble.
 const PREAMBLE_1: &[u8; 13] = b"\0quire run 1\n";
@@ -102,7 +101,7 @@ pub(super) async fn open(
     forward: Option<u16>,
     sign: impl FnOnce(&Nonce) -> Vec<u8>,
 ) -> Result<TcpStream, HopError> {
-    let (mut stream, began, mut nonce) = (dial(address).await?, Instant::now(), Nonce::default());
+    let (mut stream, mut nonce) = (dial(address).await?, Nonce::default());
     keep_alive(&stream)?;
     let preamble =
         forward.map_or(PREAMBLE_2.to_vec(), |position| [&PREAMBLE_3[..], &position.to_be_bytes()].concat());
@@ -112,12 +111,7 @@ pub(super) async fn open(
         Ok(_) if AT_LIMIT.encode().starts_with(&nonce) => return Err(HopError::AtLimit),
         Ok(_) => stream.write_all(&sign(&nonce)).await?,
         Err(error) if forward.is_some() => return Err(unknown(error).into()),
-        // It has held the connection, so it knows version 2. With version 1, the client couldn't follow the app.
-        Err(error) if began.elapsed() >= CONNECT_TIMEOUT => return Err(error.into()),
-        Err(_) => {
-            stream = dial(address).await?;
-            stream.write_all(PREAMBLE_1).await?;
-        }
+        Err(error) => return Err(error.into()),
     }
     if forward.is_some() {
         stream.read_u8().await.map_err(unknown)?;

@@ -346,17 +346,9 @@ async fn the_proxy_protocol_names_both_ends() {
 }
 
 #[tokio::test]
-async fn a_standby_reaches_a_command_of_an_earlier_version() {
-    let old = serve(|mut stream| async move {
-        let mut preamble = [0; 13];
-        stream.read_exact(&mut preamble).await.unwrap();
-        if preamble == *b"\0quire run 1\n" {
-            let (mut read, mut write) = stream.split();
-            tokio::io::copy(&mut read, &mut write).await.unwrap();
-        }
-    });
-    let (standby, _) = forwarder(echo("").await, ClientAddress::None, AppLocation::There(old.await)).await;
-    assert_eq!(round_trip(&standby, REQUEST).await, REQUEST);
+async fn a_standby_of_the_previous_release_may_use_the_first_handshake() {
+    let (active, _location) = forwarder(echo("").await, ClientAddress::None, AppLocation::Here).await;
+    assert_eq!(round_trip(&active, &format!("\0quire run 1\n{REQUEST}")).await, REQUEST);
 }
 
 /// Reads a response of [`web`], and returns its head.
