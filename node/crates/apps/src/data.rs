@@ -18,7 +18,7 @@
 //! - A machine on which the app has never run counts no files.
 //! - A former holder that still has the old flags gets the app instead, and counts when it is restarted.
 //! - One that doesn't request the claim is awaited for [`FORMER_HOLDER_TIMEOUT`] only.
-//! - Without a count, as from 0.6.0, only the last holder matters.
+//! - Without a count, as after a failed start, only the last holder matters.
 //!
 //! The files of all other machines are set aside, and degrade the status.
 //!
@@ -53,7 +53,7 @@ pub struct AppData {
     pub holder: Option<u64>,
     /// The paths that this node has lacked ever since it took the app over.
     pub missing: PathNames,
-    /// The other nodes that have run the app. A leader up to 0.6.0 drops this key.
+    /// The other nodes that have run the app.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub former_holders: BTreeSet<u64>,
 }
@@ -159,7 +159,7 @@ impl AppData {
                 Some(_) => is_reserved,
             }
         };
-        // A leader up to 0.6.0 has recorded no former holders.
+        // A record that 0.6.0 has written has no former holders.
         let others = BTreeSet::from_iter(self.holders().chain(requests.keys().copied()));
         others.into_iter().filter(|id| *id != node).filter(is_awaited).collect()
     }

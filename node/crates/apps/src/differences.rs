@@ -17,7 +17,7 @@ pub(crate) fn between(active: &RunReport, standby: &RunReport) -> Vec<AppFault> 
         let problem = "its definition differs from the active machine's".into();
         add(FaultCause::DefinitionDiffers, problem, "Use the same file or flags on all machines");
     }
-    // Versions up to 0.6.0 report no path. A pin and a failed start have findings of their own.
+    // A release from `--release` has no path. A pin and a failed start have findings of their own.
     let paths = active.release_path.as_ref().zip(standby.release_path.as_ref());
     if let Some((expected, own)) = paths.or(active.release.as_ref().zip(standby.release.as_ref()))
         && expected != own

@@ -53,7 +53,7 @@ pub struct PrimaryState {
     pub exits: u64,
     /// `None` if they don't fit into a message, or aren't UTF-8.
     pub paths: Option<AppPaths>,
-    /// The release that its app runs, which its workers use too. Runners up to 0.6.0 don't say.
+    /// The release that its app runs, which its workers use too.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub release: Option<LinkedRelease>,
     /// Twice the number of its searches for stray files; odd during one.
@@ -113,9 +113,9 @@ pub struct HeartbeatResponse {
     pub holder_name: Option<String>,
     /// Whether the cluster has a record of such a `--single` app. Set with `holder`.
     pub is_recorded: bool,
-    /// For a primary that prepares a start: how that has come about. Nodes up to 0.5.0 don't say.
+    /// For a primary that prepares a start: how that has come about.
     pub origin: Option<StartOrigin>,
-    /// With that: the releases that have passed. Nodes up to 0.6.0 know none.
+    /// With that: the releases that have passed.
     #[serde(skip_serializing_if = "PassedReleases::is_empty")]
     pub releases: PassedReleases,
     /// For the primary: see [`AppRecord::listeners`](crate::record::AppRecord::listeners).

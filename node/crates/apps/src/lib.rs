@@ -25,7 +25,6 @@ mod phase;
 pub mod probe;
 pub mod record;
 pub mod release;
-mod released;
 mod report;
 pub mod responses;
 pub mod revert;

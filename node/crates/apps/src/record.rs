@@ -1,5 +1,4 @@
 //! What should run: the cluster setting `app/NAME`, whose value is an [`AppRecord`] in JSON. Only the leader writes it.
-//! Version 0.3.0 stores such a setting, and warns that it doesn't know it.
 //!
 //! A record changes when a runner first appears on a node, changes or retires, during a move, and when the app starts on
 //! another node, with other paths, behind another server, or with another release or other variables. Other starts and failures are only in the nodes' reports.
@@ -29,24 +28,24 @@ pub type AppRecords = BTreeMap<String, AppRecord>;
 pub struct AppRecord {
     /// The nodes on which a runner is expected.
     pub nodes: BTreeMap<u64, AppDeclaration>,
-    /// The unfinished revert. Version 0.4.0 ignores this key.
+    /// The unfinished revert.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revert: Option<AppRevert>,
-    /// The latest finished ones, oldest first. A leader up to 0.5.0 drops this key.
+    /// The latest finished ones, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub finished_reverts: Vec<FinishedRevert>,
     /// The current move, or else the last one.
     pub last_move: Option<AppMove>,
-    /// What a `--single` app consists of, once it has started. A leader of 0.4.0 drops this key.
+    /// What a `--single` app consists of, once it has started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<AppData>,
-    /// Those of the last start that has passed. A leader up to 0.5.0 drops this key.
+    /// Those of the last start that has passed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub listeners: Option<OwnListeners>,
-    /// A leader up to 0.6.0 drops this key.
+    /// The releases whose starts have passed.
     #[serde(skip_serializing_if = "PassedReleases::is_empty")]
     pub releases: PassedReleases,
-    /// The longest [`RunReport::start_ms`] of the last of them. A leader up to 0.6.0 drops this key.
+    /// The longest [`RunReport::start_ms`] of the last of them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_ms: Option<u64>,
 }
@@ -76,10 +75,10 @@ pub struct AppDeclaration {
     pub commands: BTreeSet<String>,
     /// See [`RunReport::directories`].
     pub directories: BTreeSet<String>,
-    /// Whether all of them have [`RunReport::is_optional`]. A leader of 0.4.0 drops this key.
+    /// Whether all of them have [`RunReport::is_optional`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_optional: bool,
-    /// Whether one with `--single` has [`RunReport::is_named`]. A leader of 0.4.0 drops this key.
+    /// Whether one with `--single` has [`RunReport::is_named`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_named: bool,
 }
@@ -159,7 +158,7 @@ impl AppRecord {
             && standby.release != holder.release
     }
 
-    /// Records a release whose start has passed. A runner up to 0.6.0 reports no `start_ms`.
+    /// Records a release whose start has passed.
     pub fn record_pass(&mut self, release: &ReleaseId, start_ms: Option<u64>) {
         // A repeated start may find warm caches, which the next release won't.
         let is_repeated = self.releases.contains(release.release.as_deref());

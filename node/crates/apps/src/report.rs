@@ -26,8 +26,6 @@ pub const CRASH_LOOP_FAILURES: usize = 3;
 pub(crate) const FAILURE_WINDOW: Duration = Duration::from_secs(300);
 /// Maximum number of exits that are kept per `quire run`, and shown per app.
 pub(crate) const MAX_EXITS: usize = 5;
-/// The [`SkippedFile::reason`] of a file that has no content to lose. Nodes up to 0.5.0 compare this text.
-pub const SPECIAL_FILE: &str = "a pipe or a device";
 
 /// The state of one `quire run`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +43,7 @@ pub struct RunReport {
     pub unreplicated: Unreplicated,
     /// The state of the directories of `--files`.
     pub files: Option<FilesReport>,
-    /// The runner's version. Up to 0.3.0, runners send neither this nor the following keys, and nodes drop them.
+    /// The runner's version.
     pub version: Option<String>,
     /// Whether the runner is meant to keep running, so that the app gets a record.
     pub is_service: bool,
@@ -63,10 +61,9 @@ pub struct RunReport {
     pub data: BTreeSet<String>,
     /// The absolute paths of `--files`.
     pub directories: Vec<String>,
-    /// All paths of a `--single` runner. Up to 0.4.0, runners don't send this key, and nodes drop it.
+    /// All paths of a `--single` runner.
     pub paths: Option<PathNames>,
-    /// While it has a new path: how many files it has in the directories of `--files` that the cluster lacks. Nodes up to 0.6.0
-    /// drop this key.
+    /// While it has a new path: how many files it has in the directories of `--files` that the cluster lacks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub new_files: Option<u32>,
     /// What the runner is doing.
@@ -75,10 +72,10 @@ pub struct RunReport {
     pub has_health: bool,
     /// Whether the app passes that check. Its start may last some seconds longer.
     pub responds: bool,
-    /// Whether it fails that check only because it is busy with earlier requests. Nodes up to 0.6.0 drop this key.
+    /// Whether it fails that check only because it is busy with earlier requests.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_backlogged: bool,
-    /// How long the running app has taken to become ready for requests. Nodes up to 0.6.0 drop this key.
+    /// How long the running app has taken to become ready for requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_ms: Option<u64>,
     /// Why the app fails that check.
@@ -91,7 +88,7 @@ pub struct RunReport {
     pub with: Option<String>,
     /// Why the last hook has failed, if that still matters.
     pub hook_error: Option<String>,
-    /// Whatever else the runner knows to be broken. Nodes up to 0.4.0 drop this key.
+    /// Whatever else the runner knows to be broken.
     pub faults: Vec<AppFault>,
     /// Whether the app's last start under this runner has failed.
     pub has_failed_to_start: bool,
@@ -100,10 +97,10 @@ pub struct RunReport {
     /// The release that the app runs, or else would start: `--release`, or the name of the directory behind a link.
     pub release: Option<String>,
     /// The path of that directory from the link's. It is the release's id, as the name alone may be that of all releases, as in
-    /// `releases/7/backend`. Nodes up to 0.6.0 drop this key.
+    /// `releases/7/backend`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub release_path: Option<String>,
-    /// Set if the release is from `--release`. Nodes up to 0.6.0 drop this key.
+    /// Set if the release is from `--release`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trial: Option<ReleaseTrial>,
     /// Whether that is an earlier one than is deployed, as a move has failed.
@@ -112,7 +109,7 @@ pub struct RunReport {
     pub definition: Option<String>,
     /// The names of the variables in its environment files, if they are known.
     pub variables: Option<BTreeSet<String>>,
-    /// A digest of their values, under a key that only the cluster's machines have. Nodes up to 0.6.0 drop this key.
+    /// A digest of their values, under a key that only the cluster's machines have.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub variables_digest: Option<String>,
     /// Whether no start of the app is known to have passed on this machine.
@@ -204,10 +201,10 @@ pub struct Placement {
     pub is_blocked: bool,
     /// Whether the leader is new, and grants no claim yet.
     pub is_early: bool,
-    /// The holder's id. Leaders up to 0.4.0 send neither this nor the following keys.
+    /// The holder's id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub holder_id: Option<u64>,
-    /// Whether another node without a known fault requests the claim. A leader of 0.5.0 also counts the one that asks.
+    /// Whether another node without a known fault requests the claim.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_ready_standby: bool,
     /// Whether a move is under way that hasn't failed, and so isn't going back.
@@ -341,7 +338,7 @@ pub enum ExitCause {
     NodeStopping,
     /// Its node has handed it over for lack of space.
     DiskFull,
-    /// Any other cause. Versions up to 0.5.0 name none.
+    /// Any other cause.
     #[default]
     #[serde(other)]
     Other,
@@ -366,8 +363,7 @@ pub struct Unreplicated {
     pub truncated: bool,
 }
 
-/// A claim as its node sees it. It shows where an app runs if its `quire run` or node is too old to send a
-/// [`RunReport`].
+/// A claim as its node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClaimReport {
@@ -385,7 +381,7 @@ pub struct ClaimReport {
 pub struct NodeApps {
     /// The current time by the node's clock.
     pub time: u64,
-    /// When the node was started; 0 up to 0.5.0.
+    /// When the node was started.
     pub started: u64,
     /// The latest report of each connected `quire run`.
     pub runs: Vec<RunReport>,
@@ -393,15 +389,15 @@ pub struct NodeApps {
     pub claims: Vec<ClaimReport>,
     /// The last reports of runners that have ended, until they are started again.
     pub departed: Vec<RunReport>,
-    /// The node's version; `None` up to 0.3.0.
+    /// The node's version.
     pub version: Option<String>,
-    /// In a response to another node: the imports that its runners have announced. Nodes up to 0.6.0 send none.
+    /// In a response to another node: the imports that its runners have announced.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub imports: Vec<PendingImport>,
-    /// What the node knows of the cluster's jobs. Nodes up to 0.6.0 send nothing.
+    /// What the node knows of the cluster's jobs.
     #[serde(skip_serializing_if = "JobTable::is_empty")]
     pub jobs: JobTable,
-    /// By app, the move that is under way. Nodes up to 0.6.0 send nothing.
+    /// By app, the move that is under way.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub moves: BTreeMap<String, MoveAge>,
 }
@@ -441,15 +437,15 @@ pub struct NodeSummary {
     /// Secrets that authenticate connections forwarded between machines. The first key is used to sign; all keys are
     /// accepted.
     pub forwarding_keys: Vec<String>,
-    /// For an app with `--single` or `--health`. `None` without a leader, or if that or this node is of 0.3.0 or earlier.
+    /// For an app with `--single` or `--health`. `None` without a leader.
     pub placement: Option<Placement>,
     /// Whether no leader has responded to the request for that.
     pub lacks_leader: bool,
-    /// The members' names, by id. Nodes up to 0.5.0 send none.
+    /// The members' names, by id.
     pub names: BTreeMap<u64, String>,
     /// The node's `--single` runners.
     pub neighbors: Vec<NeighborApp>,
-    /// See [`AppRecord::has_passed_release`](crate::record::AppRecord::has_passed_release). Nodes up to 0.6.0 don't say.
+    /// See [`AppRecord::has_passed_release`](crate::record::AppRecord::has_passed_release). It is always set.
     pub has_passed_release: Option<bool>,
     /// The response to a [`NameCheck`]: why the runner must not start.
     pub conflict: Option<String>,
@@ -516,7 +512,7 @@ impl RunReport {
 
     /// Why this runner can't stand in for one with this [`RunReport::data`].
     pub fn mismatch(&self, data: &BTreeSet<String>) -> Option<String> {
-        let name = data.difference(&self.data).next().filter(|_| self.version.is_some())?;
+        let name = data.difference(&self.data).next()?;
         Some(format!("its command has no --db or --dir for the database {name}"))
     }
 

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 const NO_NODE: u64 = 0;
 /// How many finished reverts a record keeps.
 const MAX_FINISHED_REVERTS: usize = 32;
-/// The reason that an app's exit has if a revert has stopped it. Nodes of 0.5.0 compare this text.
-pub const REVERT_REQUESTED: &str = "a revert was requested";
+/// The reason that an app's exit has if a revert has stopped it.
+pub(crate) const REVERT_REQUESTED: &str = "a revert was requested";
 
 /// An unfinished revert. The app's holder leaves, and no node gets the claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

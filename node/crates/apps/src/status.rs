@@ -54,7 +54,7 @@ pub struct AppStatus {
     pub standby: Vec<String>,
     /// Those of them that could take over now.
     pub ready: Vec<String>,
-    /// With `--single`: why each of the others couldn't, by the node's id. Nodes up to 0.6.0 don't say.
+    /// With `--single`: why each of the others couldn't, by the node's id.
     pub obstacles: BTreeMap<String, String>,
     /// The standbys on which its last start has failed.
     pub failed_starts: Vec<String>,
@@ -64,10 +64,6 @@ pub struct AppStatus {
     pub stopped: Vec<String>,
     /// The nodes whose version differs from that of the app's runner.
     pub outdated: Vec<String>,
-    /// The nodes on which its runner reports no version, as that or the node is of 0.3.0 or earlier.
-    pub unversioned: Vec<String>,
-    /// Those of them whose runner can no longer read the app's files.
-    pub too_old: Vec<String>,
     /// The release that each node runs, or else would start, by the node's id.
     pub releases: BTreeMap<String, String>,
     /// The node that it is moving to.
@@ -134,12 +130,11 @@ pub struct AppFault {
     pub level: Severity,
     /// What is the case, as shown to the user.
     pub problem: String,
-    /// What to do. Up to 0.5.0, that is part of the problem.
+    /// What to do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,
 }
 
-/// Versions up to 0.4.0 send only the problem.
 impl Default for AppFault {
     fn default() -> AppFault {
         AppFault {

@@ -195,8 +195,6 @@ causes! {
     ImportFailed: App, Degraded;
     /// A directory's content was set aside, because another machine had imported that directory first, or was active.
     ImportLost: App, Degraded;
-    /// A `quire run` is too old to read its app's files.
-    CommandTooOld: App, Degraded;
     /// A `quire run` has another version than its node.
     CommandOutdated: App, Warning;
     /// A hook of `quire run` has failed.

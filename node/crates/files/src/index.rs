@@ -114,7 +114,7 @@ impl Indexed {
         let StoredFile { id, seq, attributes: FileAttributes { mode, owner, acl, modified }, content } =
             &self.file;
         let (user, group) = owner.as_ref().map(|owner| (&owner.user, &owner.group)).unzip();
-        // Version 0.4.0 can't save an index with another column. It takes this for an outdated group, and corrects it.
+        // The ACL shares the group's column, so that indexes of all versions have one schema.
         let group = group
             .map(|group| acl.as_ref().map_or_else(|| group.to_string(), |acl| format!("{group}\n{acl}")));
         let (local, hash) = (self.fingerprint, content.hash);

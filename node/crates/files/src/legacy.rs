@@ -82,7 +82,6 @@ impl FileTable {
     pub(super) fn convert(&self, tops: &[(&str, FileAttributes)]) -> anyhow::Result<Vec<StoredFile>> {
         let seq = self.last_change()?;
         let all = tops.iter().map(|(label, _)| self.files(label)).collect::<Result<Vec<_>, _>>()?;
-        // Without these tables, a running standby of version 0.3.0 stops following, and asks for an upgrade.
         self.db.execute_batch(&format!("DROP TABLE directories; DROP TABLE changes; {SCHEMA}"))?;
         self.db.execute_batch("CREATE TABLE converted(format INT); INSERT INTO converted VALUES (1)")?;
         self.change("INSERT INTO removed VALUES (?, 0)", [seq])?;

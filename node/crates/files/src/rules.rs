@@ -3,7 +3,7 @@
 use super::index::at_and_below;
 use super::tree::is_missing;
 use crate::FilesConfig;
-use quire_node_apps::{SPECIAL_FILE, SkippedFile, printable};
+use quire_node_apps::{SkippedFile, printable};
 use quire_node_archive::url::directory_of;
 use quire_node_local::ignore::Ignored;
 use quire_node_local::note;
@@ -66,7 +66,7 @@ impl Skip {
             }
             Skip::WalIndex => "written through a memory mapping; a SQLite database needs --db or --dir",
             Skip::MountPoint => "a mount point, which needs its own --files",
-            Skip::Special | Skip::Socket => SPECIAL_FILE,
+            Skip::Special | Skip::Socket => "a pipe or a device",
             Skip::Reserved => "named like Quire's own files",
             Skip::Ignored | Skip::LockFile | Skip::Separate => "excluded",
         }

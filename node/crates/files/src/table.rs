@@ -3,17 +3,17 @@
 //! - `nodes` has a row for each file, directory and link, so a rename changes one row. The top of a `--files` directory
 //!   has no parent, and its label as its name. `seq` numbers the transactions that change rows; standbys follow it.
 //!   A link's content is its target, with a [prefix](super::version::DATABASE_PREFIX) if that is a replicated database.
-//! - `acls` has each node's [ACLs](FileAttributes::acl). Version 0.4.0 neither writes nor reads this table. So the table
+//! - `acls` has each node's [ACLs](FileAttributes::acl). Version 0.4.0 didn't write this table. So the table
 //!   may be missing, and a row counts only if it has its node's `seq`.
 //! - `torn` has the nodes whose content was [read while it changed](super::torn), and the token of the takeover under which
-//!   that happened. Versions up to 0.5.0 ignore it. So it may be missing, and a row counts only if it has its node's `hash`.
+//!   that happened. Versions up to 0.5.0 didn't write it. So it may be missing, and a row counts only if it has its node's `hash`.
 //! - `removed` has the nodes that the last [`MAX_LAG`] of those transactions have deleted.
 //! - `extents`, `chunks`, `candidates` and `members` hold the content: see [`chunks`](super::chunks).
 //! - `roots` has the last [`Owner`] of each label.
 //! - `takeovers` has a random token for each of the last starts of the app, and the last change before it. A token and a
 //!   change identify a state even across reverts and restores, which reuse numbers.
 //! - `converted` exists only after a conversion from format 1. Such an app may rely on `*.lock` and `*.pid` staying on
-//!   their machine, so they remain excluded. Version 0.4.0 neither writes nor reads this table, and replicates them.
+//!   their machine, so they remain excluded. A conversion by 0.4.0 has left no such table.
 //!
 //! A revert can bring [format 1](super::legacy) back at any time, so each read checks the version. A node
 //! recognizes the database by the text of `roots`, and refuses its clients' writes (`server/src/sql/protected.rs`).

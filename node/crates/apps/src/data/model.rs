@@ -48,8 +48,8 @@ enum Without {
 
 struct Scenario {
     without: Without,
-    /// The node that sends no counts, as it has 0.6.0.
-    old_node: Option<usize>,
+    /// The node that sends no counts, as its start has failed.
+    uncounted_node: Option<usize>,
 }
 
 fn paths(has_flag: bool) -> PathNames {
@@ -66,7 +66,7 @@ impl World {
             let has_flag = self.runners[id]?;
             let is_impaired = paths(has_flag) != self.data.paths;
             let count = if self.has_run[id] { self.files[id] } else { 0 };
-            let new_files = (has_flag && scenario.old_node != Some(id)).then_some(count);
+            let new_files = (has_flag && scenario.uncounted_node != Some(id)).then_some(count);
             Some((id as u64, RequestedPaths { paths: paths(has_flag), new_files, is_impaired }))
         };
         !self.data.awaited(node as u64, &(0..NODES).filter_map(request).collect(), self.vacancy).is_empty()
@@ -74,7 +74,7 @@ impl World {
 
     fn import(&mut self, node: usize, scenario: &Scenario) {
         let (last, is_new) = (self.last_run.0, !self.is_replicated);
-        let counts = |id: usize| scenario.old_node != Some(id);
+        let counts = |id: usize| scenario.uncounted_node != Some(id);
         if is_new && self.vacancy.duration < HOLDER_TIMEOUT {
             let has_more = self.has_run[node] && self.files[node] > 0 && self.files[last] == 0;
             let is_compared = self.runners[last] == Some(true) && counts(node) && counts(last);
@@ -199,8 +199,8 @@ impl Model for Scenario {
     }
 }
 
-fn violation(without: Without, old_node: Option<usize>) -> Option<&'static str> {
-    let checked = Scenario { without, old_node }.checker().spawn_bfs().join();
+fn violation(without: Without, uncounted_node: Option<usize>) -> Option<&'static str> {
+    let checked = Scenario { without, uncounted_node }.checker().spawn_bfs().join();
     checked.discoveries().into_values().next()?.last_state().violation
 }
 
@@ -211,7 +211,7 @@ fn the_machine_with_the_uploads_imports_in_any_order_of_restarts() {
 
 #[test]
 fn a_node_without_counts_takes_part() {
-    assert_eq!([0, 1].map(|old_node| violation(Without::Nothing, Some(old_node))), [None; 2]);
+    assert_eq!([0, 1].map(|uncounted_node| violation(Without::Nothing, Some(uncounted_node))), [None; 2]);
 }
 
 #[test]

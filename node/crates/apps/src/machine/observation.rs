@@ -91,7 +91,6 @@ impl Placement {
         match self.target {
             Whereabouts::Nowhere => AppDestination::Anywhere,
             Whereabouts::Here => AppDestination::Here,
-            // A leader of 0.4.0 names neither the holder nor a move's direction.
             Whereabouts::Elsewhere if is_planned || self.holder_id.is_none() => AppDestination::Elsewhere,
             Whereabouts::Elsewhere => AppDestination::Back,
         }

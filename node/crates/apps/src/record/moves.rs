@@ -30,20 +30,20 @@ pub struct AppMove {
     pub to: MoveEnd,
     /// How long the app may take to become healthy.
     pub timeout_ms: u64,
-    /// Whether it also goes back if the app responds with errors. A leader of 0.4.0 ignores this key.
+    /// Whether it also goes back if the app responds with errors.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fails_fast: bool,
-    /// In a [`MoveKind::Trial`]: how long the app may take after its release command. A leader up to 0.6.0 drops this key.
+    /// In a [`MoveKind::Trial`]: how long the app may take after its release command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_timeout_ms: Option<u64>,
-    /// `None` if the move doesn't wait for workers. A leader up to 0.6.0 drops this key.
+    /// `None` if the move doesn't wait for workers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workers: Option<FormerWorkers>,
     /// How far the move is.
     pub stage: MoveStage,
     /// Why it has failed.
     pub error: Option<String>,
-    /// Whether the app has then passed its start on the old node, or why not. A leader up to 0.6.0 doesn't say.
+    /// Whether the app has then passed its start on the old node, or why not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub returned: Option<Result<(), String>>,
 }
@@ -136,11 +136,7 @@ impl AppRunners {
         let primary = primaries.max_by_key(|run| run.since)?.clone();
         let failed = node.departed.iter().filter(|run| run.ending == Some(Ending::Failed));
         let is_worker = |run: &&RunReport| run.is_service && run.with.as_deref() == Some(app);
-        let mut workers = Vec::from_iter(node.runs.iter().chain(failed).filter(is_worker).cloned());
-        // A runner of 0.4.0 or earlier reports no paths, and admits no worker.
-        if primary.paths.is_none() {
-            workers.clear();
-        }
+        let workers = Vec::from_iter(node.runs.iter().chain(failed).filter(is_worker).cloned());
         Some(AppRunners { primary, workers, time: node.time })
     }
 

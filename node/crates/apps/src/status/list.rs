@@ -33,7 +33,7 @@ pub fn statuses(nodes: &BTreeMap<u64, NodeApps>, records: &AppRecords) -> Vec<Ap
         all.extend(service.without_single(&services));
     }
     for index in 0..all.len() {
-        if is_waiting_worker(&all[index], &all, &services) {
+        if is_waiting_worker(&all[index], &all) {
             all[index].state = AppState::Moving;
         }
     }
@@ -122,18 +122,14 @@ fn is_accounted_for(id: u64, runners: &[ReportedRunner<'_>]) -> bool {
 }
 
 /// Whether a worker runs nowhere only because it waits for its app.
-fn is_waiting_worker(worker: &AppStatus, all: &[AppStatus], runners: &[ReportedRunner<'_>]) -> bool {
+fn is_waiting_worker(worker: &AppStatus, all: &[AppStatus]) -> bool {
     if worker.state != AppState::Down || worker.standby.is_empty() {
         return false;
     }
     let Some(name) = &worker.with else { return false };
     let Some(app) = all.iter().find(|app| app.single && app.name == *name) else { return false };
     let (AppState::Running, Some(node)) = (app.state, &app.node) else { return true };
-    // A runner of 0.4.0 or earlier reports no paths, and admits no worker.
-    let admits_workers = runners
-        .iter()
-        .any(|runner| runner.report.app == *name && runner.is_running() && runner.report.paths.is_some());
-    admits_workers && worker.ready.contains(node)
+    worker.ready.contains(node)
 }
 
 fn one_off_status(runner: ReportedRunner<'_>) -> Option<AppStatus> {

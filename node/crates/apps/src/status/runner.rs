@@ -2,7 +2,7 @@
 
 use super::{AppFault, OnNode};
 use crate::release::ReleaseTrial;
-use crate::{Ending, ExitRecord, FilesReport, NodeApps, RunReport, released};
+use crate::{Ending, ExitRecord, FilesReport, NodeApps, RunReport};
 use quire_node_core::faults::{FaultCause, Severity};
 use quire_node_util::escape::quoted;
 
@@ -28,9 +28,8 @@ impl ReportedRunner<'_> {
         self.report.recent_failures(self.node.time)
     }
 
-    /// A runner of 0.3.0 or earlier may be a service.
     pub(super) fn is_one_off(&self) -> bool {
-        !self.report.is_service && self.report.version.is_some()
+        !self.report.is_service
     }
 
     /// Whether its app has a process.
@@ -44,25 +43,13 @@ impl ReportedRunner<'_> {
 
     /// The state of its files, if some runner of the app has `--files`.
     pub(super) fn files(&self) -> FilesReport {
-        let Some(mut files) = self.report.files.clone() else {
-            return FilesReport {
-                problem: Some("its command has no --files".into()),
-                ..FilesReport::default()
-            };
-        };
-        // That runner's own message advises another name, which would run the app twice.
-        if released::is_too_old_for_files(self.report) {
-            files.problem = Some("its `quire run` is too old to read the app's files".into());
-        }
-        for file in &mut files.skipped {
-            file.is_special = released::is_special(file);
-        }
-        files
+        let missing =
+            || FilesReport { problem: Some("its command has no --files".into()), ..FilesReport::default() };
+        self.report.files.clone().unwrap_or_else(missing)
     }
 
     pub(super) fn exits(&self) -> impl Iterator<Item = OnNode<ExitRecord>> {
-        let exits = self.report.exits.iter();
-        exits.map(|exit| self.on_node(ExitRecord { cause: released::exit_cause(exit), ..exit.clone() }))
+        self.report.exits.iter().map(|exit| self.on_node(exit.clone()))
     }
 
     pub(super) fn faults(&self) -> Vec<AppFault> {
@@ -73,7 +60,7 @@ impl ReportedRunner<'_> {
         // Nothing that a one-off runner does fails the status.
         let worst = if self.is_one_off() { Severity::Warning } else { Severity::Degraded };
         for fault in &self.report.faults {
-            faults.push(AppFault { level: released::level(fault).min(worst), ..fault.clone() });
+            faults.push(AppFault { level: fault.level.min(worst), ..fault.clone() });
         }
         faults
     }

@@ -94,7 +94,7 @@ fn mismatch(
     }
     let active = active?;
     // The catalog doesn't follow what the app renames and deletes meanwhile.
-    if has_dir(standby.report) && active.version.is_some() && !has_dir(active) {
+    if has_dir(standby.report) && !has_dir(active) {
         return Some("its command has --dir, but the active one hasn't".into());
     }
     standby.report.mismatch(&active.data)
@@ -102,12 +102,10 @@ fn mismatch(
 
 /// Whether two programs on one node have got the same name by default.
 fn are_rivals(one: &ReportedRunner<'_>, other: &ReportedRunner<'_>) -> bool {
-    let has_default_name =
-        |runner: &ReportedRunner<'_>| runner.report.version.is_some() && !runner.report.is_named;
     one.id == other.id
         && one.report.command != other.report.command
-        && has_default_name(one)
-        && has_default_name(other)
+        && !one.report.is_named
+        && !other.report.is_named
 }
 
 fn has_dir(runner: &RunReport) -> bool {

@@ -4,7 +4,6 @@ use super::runner::{ReportedRunner, connected};
 use super::{AppState, AppStatus};
 use crate::{
     AppPhase, CRASH_LOOP_FAILURES, ExitCause, ExitRecord, FAILURE_WINDOW, MAX_EXITS, Unreplicated, elapsed,
-    released,
 };
 use std::time::Duration;
 
@@ -61,14 +60,8 @@ pub(super) fn status(name: &str, runners: &[ReportedRunner<'_>], holder: Option<
 
 /// Adds what matters only while a runner is connected.
 fn add_connected(status: &mut AppStatus, runner: &ReportedRunner<'_>) {
-    if runner.node.version.is_some() && runner.node.version != runner.report.version {
+    if runner.node.version != runner.report.version {
         status.outdated.push(runner.id.to_string());
-    }
-    if runner.report.version.is_none() {
-        status.unversioned.push(runner.id.to_string());
-    }
-    if released::is_too_old_for_files(runner.report) {
-        status.too_old.push(runner.id.to_string());
     }
     if let Some(release) = &runner.report.release {
         status.releases.insert(runner.id.to_string(), release.clone());

@@ -11,6 +11,7 @@ fn node(started: Option<u64>, failures: &[u64]) -> NodeApps {
     let run = RunReport {
         app: "shop".into(),
         single: true,
+        is_service: true,
         since: started.map(|ago| NOW - ago * 1000),
         exits: failures.iter().map(exit).collect(),
         ..RunReport::default()
@@ -264,20 +265,17 @@ fn each_standby_is_ready_or_has_an_obstacle() {
     );
 }
 
-/// Regression: the worker never started, and the status was healthy.
 #[test]
-fn a_worker_is_down_beside_an_earlier_command() {
+fn a_worker_that_waits_for_its_app_is_moving() {
     let worker = service(false, |run| {
         (run.app, run.with) = ("shop.worker".into(), Some("shop".into()));
         (run.since, run.phase) = (None, Some(AppPhase::Standby));
     });
     let nodes = [(1, AppDeclaration::default().with(&worker.runs[0]))].into();
     let records = [("shop.worker".into(), AppRecord { nodes, ..AppRecord::default() })].into();
-    for (paths, state) in [(None, AppState::Down), (Some(BTreeSet::new()), AppState::Moving)] {
-        let mut node = service(true, |run| run.paths.clone_from(&paths));
-        node.runs.extend(worker.runs.clone());
-        assert_eq!(statuses(&[(1, node)].into(), &records)[1].state, state);
-    }
+    let mut node = service(true, |_| ());
+    node.runs.extend(worker.runs);
+    assert_eq!(statuses(&[(1, node)].into(), &records)[1].state, AppState::Moving);
 }
 
 /// Regression: a reason was cut at its first period, and the rest was taken for advice.
@@ -291,16 +289,6 @@ fn a_failed_command_has_its_whole_reason_and_its_remedy() {
     let AppFault { problem, remedy, .. } = &app.faults[0].item;
     assert_eq!(problem, "its `quire run` has failed (St. Louis.db has content)");
     assert_eq!(remedy.as_deref(), Some("Move it. Then restart its `quire run`"));
-}
-
-#[test]
-fn the_words_of_released_commands_become_facts() {
-    let files =
-        r#"{"problem": "it belongs to a newer Quire", "skipped": [{"reason": "a pipe or a device"}]}"#;
-    let app =
-        recorded([service(true, |run| (run.version, run.files) = (None, serde_json::from_str(files).ok()))]);
-    assert_eq!(app.too_old, ["1"]);
-    assert!(app.files[0].item.skipped[0].is_special);
 }
 
 /// Regression: the status advised a restart, which failed those requests and brought the old release back.
@@ -327,5 +315,5 @@ fn a_running_process_is_not_enough() {
     assert_eq!((frozen.state, frozen.faults.len()), (AppState::Unhealthy, 1));
     let starting = |run: &mut RunReport| (run.has_health, run.phase) = (true, Some(AppPhase::Starting));
     assert_eq!(recorded([service(true, starting)]).state, AppState::Starting);
-    assert_eq!(recorded([service(true, |run| run.version = None)]).outdated, ["1"]);
+    assert_eq!(recorded([service(true, |run| run.version = Some("8".into()))]).outdated, ["1"]);
 }

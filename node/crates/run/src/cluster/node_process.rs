@@ -305,7 +305,7 @@ impl NodeProcess {
                     sleep(POLL_INTERVAL).await;
                     match self.try_lock() {
                         Err(error) => return error,
-                        // A service doesn't hold `run.lock`, nor does a node that an earlier version has started.
+                        // A service doesn't hold `run.lock`.
                         Ok(true) if !self.is_in_use() => self.node = Node::Exited(Instant::now()),
                         Ok(_) => {}
                     }

@@ -350,8 +350,8 @@ fn copy(
     Ok(())
 }
 
-/// Waits until the file of an imported database has more than its first page, as some programs check its size. Nodes of
-/// earlier versions don't checkpoint after an import, so after the first timeout, later imports don't wait.
+/// Waits until the file of an imported database has more than its first page, as some programs check its size. After the first
+/// timeout, later imports don't wait, as a directory may have thousands of databases.
 fn await_checkpoint(database: &Path, page_size: PageSize) -> std::io::Result<()> {
     static HAS_TIMED_OUT: AtomicBool = AtomicBool::new(false);
     let began = Instant::now();

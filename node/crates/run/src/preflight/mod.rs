@@ -147,7 +147,7 @@ fn check_program(args: &RunConfig, program: &OsStr) -> anyhow::Result<()> {
     hooks::choose_write_mode(args, &path).map(drop)
 }
 
-/// Refuses an app's file with this mistake. Flags only get a warning, as they may have worked with it in earlier releases.
+/// Refuses an app's file with this mistake. Flags only get a warning, as a command line may work despite it.
 fn refuse_or_warn(args: &RunConfig, mistake: String, mistakes: &mut Mistakes) {
     if args.is_from_file {
         mistakes.add(mistake);

@@ -73,15 +73,10 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
         let advice = remedy.as_deref().map(printable);
         findings.push(Finding { level, advice, ..fault(*cause, &what).at(&it.node) });
     }
-    let too_old = &app.too_old;
     let lost_standby = |cause, what: &str, ids: &[String]| match has_lost_standbys(app) {
         true => fault(cause, &format!("{what} on node {}, and has no standby left", labels(ids))),
         false => fault(cause, &format!("{what} on node {}", labels(ids))).warn_if(true),
     };
-    if !too_old.is_empty() {
-        let advice = "Upgrade there next: version 0.3.0 can no longer read its files, and so can't take over";
-        findings.push(lost_standby(CommandTooOld, "needs a newer Quire", too_old).advise(advice));
-    }
     if !app.failed_starts.is_empty() {
         let advice = format!(
             "See `quire app logs {}`. Fix that, then try `quire app move {name} --to NODE`",
@@ -146,7 +141,7 @@ fn check_files(
     findings: &mut Vec<Finding>,
 ) {
     let (id, node, files) = (&files.node, label_of(members, &files.node), &files.item);
-    if let Some(why) = files.problem.as_ref().filter(|_| !app.too_old.contains(id)) {
+    if let Some(why) = &files.problem {
         let what = format!("has a fault in its files on node {node}: {why}");
         findings.push(finding(app, FaultCause::FilesFailing, &what).at(id));
     }
@@ -167,15 +162,8 @@ fn check_files(
     }
     // The worst comes first.
     if let Some(file) = files.skipped.first() {
-        let ignore = "Fix that, or add --ignore if the file needn't fail over";
-        let (level, advice) = if file.is_special {
-            (Severity::Ok, ignore)
-        } else if app.unversioned.contains(id) {
-            // The remedy is the upgrade, which waits for `quire status` to succeed.
-            (Severity::Warning, "Only its machine has that file; see `quire manual upgrade from-030`")
-        } else {
-            (FaultCause::FileSkipped.severity(), ignore)
-        };
+        let advice = "Fix that, or add --ignore if the file needn't fail over";
+        let level = if file.is_special { Severity::Ok } else { FaultCause::FileSkipped.severity() };
         let what = match file.is_stored {
             true => format!("may lose the file {} in a failover, as that is {}", file.path, file.reason),
             false => format!("has skipped the file {}, which is {}", file.path, file.reason),
@@ -194,9 +182,8 @@ fn check_files(
 
 /// Whether a `--single` app should have standbys, but none of them can take over.
 pub(super) fn has_lost_standbys(app: &AppStatus) -> bool {
-    let is_lost = |id: &String| app.failed_starts.contains(id) || app.too_old.contains(id);
-    let has_losses = [&app.stopped, &app.failed_starts, &app.too_old].iter().any(|ids| !ids.is_empty());
-    app.single && has_losses && app.standby.iter().all(is_lost)
+    let has_losses = !app.stopped.is_empty() || !app.failed_starts.is_empty();
+    app.single && has_losses && app.standby.iter().all(|id| app.failed_starts.contains(id))
 }
 
 /// Whether a failover would start what a move has just gone back from.

@@ -378,11 +378,8 @@ fn files_only_warn_of_pipes_and_of_what_an_upgrade_fixes() {
         app(FilesReport { skipped, ..FilesReport::default() })
     };
     assert!(is_degraded(&skipping(false)) && !is_degraded(&skipping(true)));
-    assert!(!is_degraded(&AppStatus { unversioned: vec!["2".into()], ..skipping(false) }));
     let failing = app(FilesReport { problem: Some("why".into()), ..FilesReport::default() });
-    let too_old = AppStatus { too_old: vec!["2".into()], ..failing.clone() };
-    assert!(is_degraded(&failing) && !is_degraded(&too_old));
-    assert!(is_degraded(&AppStatus { standby: vec!["2".into()], ..too_old }));
+    assert!(is_degraded(&failing));
 }
 
 #[test]

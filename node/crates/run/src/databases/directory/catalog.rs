@@ -16,7 +16,7 @@
 //!
 //! A database without a path is read-only for apps if it is also in `deleted` ([`quire_node_engine::node::deletions`]).
 //! `id` limits that to one database of this name; NULL means any.
-//! The first deletion creates that table. Earlier versions ignore it, and don't add to it.
+//! The first deletion creates that table.
 //!
 //! ```sql
 //! CREATE TABLE changes(id INTEGER PRIMARY KEY, token INTEGER DEFAULT (random()), path TEXT);
@@ -24,7 +24,7 @@
 //!
 //! Triggers append each changed path to `changes`, whoever writes, and keep the last 1,000 rows. So a machine reads only
 //! what has changed since the last row that it has seen. It reads everything if the table is missing, if that row is gone
-//! or has another token, as after a restore, or if an undo has left a gap. Earlier versions ignore the table.
+//! or has another token, as after a restore, or if an undo has left a gap.
 
 use anyhow::{Context as _, ensure};
 use quire_node_core::command::DbId;
@@ -271,7 +271,7 @@ mod tests {
         set("b", "b.db");
         let seen = newest();
         assert_eq!((changed(None), changed(seen)), (None, Some(vec![])));
-        // An earlier version doesn't know the log.
+        // The triggers log the changes of any writer.
         catalog.0.execute_batch("UPDATE databases SET path = 'c.db' WHERE name = 'a'").unwrap();
         assert_eq!(changed(seen), Some(vec!["a.db".into(), "c.db".into()]));
         assert_eq!(changed(seen.map(|(id, token)| (id, !token))), None, "a restore");
