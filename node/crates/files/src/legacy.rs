@@ -1,4 +1,4 @@
-//! Format 1 of the database, and the state directory that went with it, as version 0.3.0 wrote them.
+//! Format 1 of the database, as version 0.3.0 wrote it. A revert or a backup can bring it back.
 //!
 //! ```sql
 //! CREATE TABLE sqlar(name TEXT PRIMARY KEY, mode INT, mtime INT, sz INT, data BLOB);
@@ -11,13 +11,11 @@
 //! of its content; a deletion has no hash. The number of that change serves as the file's id.
 
 use super::chunks::FileExtent;
-use super::index::{Index, Indexed};
 use super::table::{FileChanges, FileTable, SCHEMA, join};
 use super::version::{FileAttributes, FileContent, NANOS_PER_SECOND, StoredFile};
 use anyhow::Context as _;
 use quire_node_util::header::has_sqlite_header;
 use quire_node_util::user_files;
-use rusqlite::{Connection, OptionalExtension as _};
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -117,28 +115,4 @@ impl FileTable {
         self.change("REPLACE INTO members VALUES (?, CAST(? AS TEXT))", (hash, name))?;
         self.set_extents(node, &[FileExtent { start: 0, size, hash }], seq)
     }
-}
-
-/// Copies the index of version 0.3.0, if there is one. `inode` is that of its directory.
-pub(super) fn import_index(file: &Path, inode: u64, index: &Index) -> anyhow::Result<()> {
-    if !file.try_exists()? {
-        return Ok(());
-    }
-    let old = Connection::open(file)?;
-    let state =
-        old.query_one("SELECT id, token, seq FROM state", [], |row| <(String, i64, i64)>::try_from(row));
-    let Some((id, token, seq)) = state.optional()? else { return Ok(()) };
-    index.reset(format!("{id} {inode}"));
-    let mut rows = old.prepare("SELECT name, mode, hash, fingerprint FROM files")?;
-    let mut rows = rows.query([])?;
-    while let Some(row) = rows.next()? {
-        // The third number of a fingerprint is the size.
-        let size = u64::from_le_bytes(row.get::<_, [u8; 32]>(3)?[16..24].try_into()?);
-        let attributes = FileAttributes { mode: row.get(1)?, owner: None, acl: None, modified: 0 };
-        let file = StoredFile { id: 0, seq: 0, attributes, content: FileContent { size, hash: row.get(2)? } };
-        let name = Path::new(OsStr::from_bytes(row.get_ref(0)?.as_blob()?));
-        index.set(name, Some(Indexed::unmatched(file)));
-    }
-    index.advance((token, seq), true);
-    Ok(())
 }

@@ -18,6 +18,7 @@
 //! | `version`, `index` | what is replicated of a file, and what this machine knows to be in the database |
 //! | `root`, `tree`, `attributes`, `acl`, `rules`, `ignored` | a directory, safe access to it, and what is skipped |
 //! | `imports`, `first_sync` | at a start: which machine imports the files, and which of them may become databases |
+//! | `migration` | converts the state that earlier releases have left on a machine |
 //! | `progress` | tells slow work from stalled work |
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
@@ -37,6 +38,7 @@ mod ignored;
 pub mod imports;
 mod index;
 mod legacy;
+mod migration;
 mod open;
 mod progress;
 mod publish;

@@ -20,10 +20,8 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl, readlinkat};
 use nix::libc;
 use quire_node_local::ignore::STATE_DIRECTORY;
 use quire_node_local::inode::{identity, mount_id, mount_point};
-use quire_node_local::note;
 use quire_node_local::procfs::{boot_id, is_same};
 use quire_node_util::text::hex;
-use quire_node_util::user_files;
 use ring::digest::{Context, SHA256};
 use std::fs::{DirBuilder, File, Metadata};
 use std::io;
@@ -33,7 +31,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const ASIDE: &str = "aside";
-const INDEX: &str = "index";
+pub(super) const INDEX: &str = "index";
 /// Below `PATH_MAX`, with room for a suffix.
 const MAX_ASIDE_PATH_BYTES: usize = 4000;
 
@@ -218,25 +216,6 @@ impl Root {
         self.index.set_directory(identity(&self.opened, ' '), false);
         self.migrate_state().with_context(|| self.path.join(STATE_DIRECTORY).display().to_string())?;
         Ok(has_changed)
-    }
-
-    /// Moves the state of version 0.3.0 out of the directory.
-    fn migrate_state(&self) -> anyhow::Result<()> {
-        let old = match self.tree.resolve(Path::new(STATE_DIRECTORY), OFlag::O_DIRECTORY) {
-            Err(error) if is_missing(&error) => return Ok(()),
-            old => old?,
-        };
-        old.try_lock().context("a command of version 0.3.0 uses it")?;
-        let path = self.path.join(STATE_DIRECTORY);
-        if let Err(why) = legacy::import_index(&path.join(INDEX), old.metadata()?.ino(), &self.index) {
-            note!("warning: can't use the index in {}: {why:#}; all files are read again", path.display());
-            self.index.reset(String::new());
-        }
-        user_files::remove_database(&path.join(INDEX))?;
-        match path.read_dir()?.next() {
-            None => Ok(user_files::remove_directory(&path)?),
-            Some(_) => Ok(self.set_aside(Path::new(STATE_DIRECTORY), &self.aside())?),
-        }
     }
 
     /// Stops depending on an earlier working directory, which a deploy may delete.
