@@ -1,7 +1,7 @@
 #!/usr/bin/python3
 """Every relative link and anchor in the documentation leads somewhere, and every source file that it names exists. So
-does every page and anchor that a source or an alert rule names, or that a release has named. Every page of the manual is
-in an index, from which the site takes its table of contents."""
+does every page and anchor that a source or an alert rule names. Every page of the manual is in an index,
+from which the site takes its table of contents."""
 
 import os
 import re
@@ -28,48 +28,6 @@ READERS = {
 SOURCE_FOLDER = re.compile(r"`((?:\w+/src|tests|docs)(?:/[\w-]+)+)/?`")
 # A decision may be named by its number alone. An anchor in capitals is a placeholder.
 PAGE = re.compile(r"\b(docs/(?:[\w/-]+\.(?:md|json|svg)|decisions/\d{4}))(?:#([a-z0-9-]+))?")
-# What the messages, packages and alert rules of released versions name. They are checked as this file is a source, too.
-RELEASED = """
-docs/hosts.md
-docs/install.md
-docs/kubernetes.md
-docs/python.md
-docs/alerts.md#quireappstopped
-docs/alerts.md#quirearchivefailing
-docs/alerts.md#quirearchivegap
-docs/alerts.md#quirediskfull
-docs/alerts.md#quirediskstalled
-docs/alerts.md#quirefilekeptaside
-docs/alerts.md#quirefrequentelections
-docs/alerts.md#quirememberdown
-docs/alerts.md#quiremembershipchangestuck
-docs/alerts.md#quirenoderemoved
-docs/alerts.md#quirenoleader
-docs/alerts.md#quirenometrics
-docs/alerts.md#quirerepeatedrepairs
-docs/alerts.md#quirereplicafenced
-docs/alerts.md#quirereplicationlag
-docs/alerts.md#quireslowcommits
-docs/alerts.md#quireslowfsync
-docs/alerts.md#quirewritersblocked
-docs/alerts.md#quireappdegraded
-docs/alerts.md#quireappdown
-docs/alerts.md#quireappinstancemissing
-docs/alerts.md#quireappnostandby
-docs/alerts.md#quirecertificateexpiring
-docs/alerts.md#quiredegraded
-docs/alerts.md#quirediskfilling
-docs/alerts.md#quirewitnessnotready
-docs/guides/django.md#keep-a-queue-in-redis
-docs/guides/pair.md
-docs/guides/pair.md#a-replaced-machine-returns
-docs/guides/pair.md#stores
-docs/guides/pair.md#the-survivors-disk-is-lost
-docs/guides/recovery.md#4-load-what-is-newer
-docs/guides/upgrade.md#from-030
-docs/reference/extension.md
-docs/reference/python.md
-"""
 
 
 def anchors(page: Path) -> set[str]:
@@ -127,7 +85,7 @@ def unlisted_pages() -> list[str]:
         if index == page or not index.exists():
             index = Path("docs/README.md")
         listed = {index.parent / link.partition("#")[0] for link in LINK.findall(index.read_text())}
-        if page != index and page not in listed and not page.read_text().startswith("Moved to "):
+        if page != index and page not in listed:
             found.append(f"{index}: add a link to {page}")
     return found
 

@@ -44,7 +44,7 @@ fn pages() -> Vec<(String, String)> {
     let top = package_file("..");
     let files = SOURCES.into_iter().flat_map(|path| texts(&top.join(path)));
     let files = files.map(|(path, text)| (path.strip_prefix(&top).unwrap().display().to_string(), text));
-    files.filter(|(path, text)| path.ends_with(".md") && !text.starts_with("Moved to ")).collect()
+    files.filter(|(path, _)| path.ends_with(".md")).collect()
 }
 
 /// The arguments of each `quire manual …` in backticks, without placeholders such as PAGE.
