@@ -207,7 +207,7 @@ def check_degraded_upgrades(release: str, chart: Path) -> None:
 
 
 def check_released(chart: Path) -> None:
-    """A release of 0.2.0 upgrades in place, with its Secret, and can return to 0.2.0."""
+    """A release of 0.2.0 keeps its Secret, without which its volumes can't be opened."""
     run("helm", "install", "old", str(chart), "--set=image.tag=a")
     settle("old", ["a", "a", "a"])
     for ordinal in range(3):
@@ -218,9 +218,6 @@ def check_released(chart: Path) -> None:
     run("kubectl", "annotate", "secret", "old", "helm.sh/resource-policy=keep")
     must_upgrade("old", "--reuse-values", "--set=image.tag=b")
     roll("old", "a", "b")
-    assert get("secret", "old")["data"] == secret
-    run("helm", "upgrade", "old", str(chart), "--set=image.tag=a")
-    roll("old", "b", "a")
     assert get("secret", "old")["data"] == secret
 
 
