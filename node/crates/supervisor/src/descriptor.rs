@@ -9,6 +9,7 @@ use super::notification::Notification;
 use super::open::log_refused_copy;
 use super::paths::{self, FileKind, Resolved};
 use super::process::{self, EmptyFile, Mappings, OpenFile, Process, TrackedFd};
+use super::returning;
 use nix::errno::Errno;
 use nix::libc;
 use quire_node_util::files::beside;
@@ -62,6 +63,13 @@ impl Supervisor {
             },
         };
         let database = &open.database;
+        let write_wal = |offset| {
+            let (reply, position) = database.write_wal(notification, args[1], args[2] as usize, offset)?;
+            if matches!(reply, SyscallReply::Fail(_)) {
+                returning::kill_if_error_may_be_missed(notification, process.pid, &database.path());
+            }
+            io::Result::Ok((reply, position))
+        };
         Ok(match (call, open.kind) {
             (_, FileKind::Index) if is_lock => {
                 database.lock_index(notification, &process, &open, &read_lock(notification, args[2])?)
@@ -72,14 +80,13 @@ impl Supervisor {
             _ if is_lock => SyscallReply::Continue,
             (libc::SYS_ftruncate, FileKind::Wal) => database.truncate_wal(notification),
             (libc::SYS_pwrite64, FileKind::Wal) if args[2] <= MAX_WRITE => {
-                database.write_wal(notification, args[1], args[2] as usize, WriteOffset::Given(args[3]))?.0
+                write_wal(WriteOffset::Given(args[3]))?.0
             }
             (libc::SYS_write, FileKind::Wal) if args[2] <= MAX_WRITE => {
                 // The program and the supervisor share the file's position.
                 let mut file = open.file.as_ref().ok_or(Errno::EIO)?;
                 let offset = WriteOffset::Position(file.stream_position()?);
-                let (reply, position) =
-                    database.write_wal(notification, args[1], args[2] as usize, offset)?;
+                let (reply, position) = write_wal(offset)?;
                 if let Some(position) = position {
                     file.seek(SeekFrom::Start(position))?;
                 }

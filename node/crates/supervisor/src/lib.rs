@@ -19,6 +19,7 @@
 //! | `descriptor` | calls on a database's descriptors |
 //! | `database`, `locks` | a process's locks and writes, handed to the shim |
 //! | `confirmation` | write transactions that change nothing |
+//! | `returning` | kills a process that may miss the error of a commit |
 //! | `refusals` | tracks the refusals that may keep the program from writing |
 //! | `slow_disk` | delays syncs, for benchmarks |
 //!
@@ -54,6 +55,7 @@ mod open;
 mod paths;
 mod process;
 mod refusals;
+mod returning;
 mod slow_disk;
 
 pub use confirmation::KillHandler;

@@ -19,6 +19,7 @@ use quire_vfs::gate::lock::is_marked_in;
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -92,7 +93,7 @@ pub(super) struct Process {
 }
 
 /// Reads memory of a thread's process, up to the end of `out` or of what is mapped.
-fn read(thread: u32, at: u64, out: &mut [u8]) -> io::Result<usize> {
+pub(super) fn read(thread: u32, at: u64, out: &mut [u8]) -> io::Result<usize> {
     let remote = [RemoteIoVec { base: at as usize, len: out.len() }];
     Ok(process_vm_readv(Pid::from_raw(thread as i32), &mut [IoSliceMut::new(out)], &remote)?)
 }
@@ -164,12 +165,22 @@ pub(super) fn last_pid() -> u32 {
     load.split_whitespace().next_back().and_then(|pid| pid.parse().ok()).unwrap_or_default()
 }
 
-/// The files that a process has mapped.
+/// What a process has mapped.
 pub(super) struct Mappings(String);
 
 impl Mappings {
     pub(super) fn of(thread: u32) -> io::Result<Mappings> {
         Ok(Mappings(String::from_utf8_lossy(&std::fs::read(format!("/proc/{thread}/maps"))?).into_owned()))
+    }
+
+    /// The addresses of the private, writable mappings, which include all heaps.
+    pub(super) fn private_writable(&self) -> impl Iterator<Item = Range<u64>> {
+        self.0.lines().filter_map(|line| {
+            let (addresses, rest) = line.split_once(' ')?;
+            let (start, end) = addresses.split_once('-')?;
+            let range = u64::from_str_radix(start, 16).ok()?..u64::from_str_radix(end, 16).ok()?;
+            matches!(rest.as_bytes(), [b'r', b'w', _, b'p', ..]).then_some(range)
+        })
     }
 
     pub(super) fn has_extension(&self) -> bool {
