@@ -1,6 +1,7 @@
 //! Configuration of one Raft node, validated before anything is opened.
 
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -31,8 +32,8 @@ pub struct RaftConfig {
     pub segment_bytes: u64,
     /// What the node may do until [`crate::Raft::set_participation`] is called. Default: everything.
     pub participation: Participation,
-    /// The newest protocol version to speak, so that a test can emulate an older node. Default: no limit.
-    pub protocol: u8,
+    /// The protocol versions to speak, so that a test can emulate another release. Default: [`crate::PROTOCOLS`].
+    pub protocols: RangeInclusive<u8>,
     /// Bounds on memory and time.
     pub limits: Limits,
 }
@@ -98,7 +99,7 @@ impl RaftConfig {
             adapts: true,
             segment_bytes: 64 << 20,
             participation: Participation::OPEN,
-            protocol: u8::MAX,
+            protocols: crate::PROTOCOLS,
             limits: Limits::default(),
         }
     }

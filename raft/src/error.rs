@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::{LogPosition, NodeId, Peer};
+use crate::{LogPosition, NodeId, OLDEST_RELEASE, Peer};
 
 /// The cluster key file can't be used.
 #[derive(Debug, thiserror::Error)]
@@ -173,6 +173,14 @@ pub enum ProposeError {
     },
 }
 
+/// A node shares no protocol version with this one. The handshake doesn't tell which of them is older.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error(
+    "its version of Quire is too far from this node's, which works with {OLDEST_RELEASE} and later: stop all nodes, \
+     upgrade them, and start them again (`quire manual upgrade`)"
+)]
+pub struct Incompatible;
+
 /// A forwarded request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
@@ -194,6 +202,10 @@ pub enum RequestError {
     /// Not handled: the node has the same key, but belongs to another [`crate::Incarnation`].
     #[error("it belongs to another cluster with the same key")]
     Foreign,
+    /// Not sent: the node at this address shares no protocol version with this one. Returned only for requests by
+    /// address; such a member yields [`RequestError::Unreachable`], and see [`crate::Raft::is_incompatible`].
+    #[error(transparent)]
+    Incompatible(Incompatible),
     /// Not sent: the node speaks an older protocol version, which lacks this request.
     #[error("it runs an earlier version of Quire, which can't do this; upgrade it")]
     PeerTooOld,

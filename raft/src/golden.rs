@@ -144,25 +144,12 @@ fn split(bytes: &[u8]) -> Vec<Bytes> {
 
 #[test]
 fn golden_frames() {
-    let names: [&[u8]; 9] = [
-        b"quire-raft/9",
-        b"quire-raft/8",
-        b"quire-raft/7",
-        b"quire-raft/6",
-        b"quire-raft/5",
-        b"quire-raft/4",
-        b"quire-raft/3",
-        b"quire-raft/2",
-        b"quire-raft/1",
-    ];
-    assert_eq!(crate::net::tls::ALPN, names, "a new frame format needs a new ALPN name");
-    let hellos: Vec<u8> =
-        [StreamKind::Call, StreamKind::Append, StreamKind::Request, StreamKind::Bulk, StreamKind::Snapshot]
-            .into_iter()
-            .flat_map(|kind| codec::hello(kind, 2))
-            .collect();
-    golden("raft-1-hellos", &hellos);
-    assert_eq!(codec::hello(StreamKind::Packed, 2), [6, 2, 0, 0, 0, 0, 0, 0, 0]);
+    let kinds =
+        [StreamKind::Call, StreamKind::Request, StreamKind::Bulk, StreamKind::Append, StreamKind::Snapshot];
+    assert_eq!(
+        kinds.map(|kind| codec::hello(kind, 2)),
+        [1, 3, 4, 6, 7].map(|kind| [kind, 2, 0, 0, 0, 0, 0, 0, 0])
+    );
 
     let at = |index| LogPosition { index, ..AT };
     let entry = |index, payload| Entry { log_id: log_id(at(index)), payload };
@@ -179,22 +166,16 @@ fn golden_frames() {
         entry(11, EntryPayload::Membership(membership())),
     ];
     let request = VoteRequest::new(Vote::new(4, 3), Some(log_id(AT)));
-    let transfer = || Call::Vote(VoteRequest { leadership_transfer_from: Some(vote), ..request.clone() });
-    let golden_bytes = golden("raft-5-transfer-vote", &codec::call(&transfer().for_protocol(5)).concat());
-    assert_eq!(format!("{:?}", codec::read_call(golden_bytes.into()).unwrap()), format!("{:?}", transfer()));
     let calls = [
         Call::Append(append(Vec::new())),
         Call::Vote(request.clone()),
-        Call::LegacyTransferVote(request.clone()),
+        Call::Vote(VoteRequest { leadership_transfer_from: Some(vote), ..request.clone() }),
         Call::PreVote(request.clone()),
         Call::Transfer(TransferLeaderRequest::new(vote, 3, Some(log_id(AT)))),
     ];
-    let golden_bytes = golden("raft-1-calls", &framed(calls.iter().map(|call| codec::call(call).concat())));
+    let golden_bytes = golden("raft-9-calls", &framed(calls.iter().map(|call| codec::call(call).concat())));
     for (frame, call) in split(&golden_bytes).into_iter().zip(&calls) {
         assert_eq!(format!("{:?}", codec::read_call(frame).unwrap()), format!("{call:?}"));
-    }
-    for version in 1..=4 {
-        assert_eq!(codec::call(&transfer().for_protocol(version)).concat(), split(&golden_bytes)[2]);
     }
     let golden_bytes = golden("raft-1-append", &codec::append(&append(entries)).concat());
     let read = codec::read_append(golden_bytes.into()).unwrap();
@@ -275,7 +256,6 @@ fn golden_history() {
     let golden_bytes = golden("history-1", record.encode().as_bytes());
     assert_eq!(Record::decode(&golden_bytes).unwrap(), record);
 
-    assert_eq!(codec::hello(StreamKind::SnapshotWithHistory, 2), [7, 2, 0, 0, 0, 0, 0, 0, 0]);
     let golden_bytes = golden("raft-4-boundaries", &codec::boundaries(&record.boundaries));
     assert_eq!(codec::read_boundaries(golden_bytes.into()).unwrap(), record.boundaries);
 }

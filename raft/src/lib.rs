@@ -137,11 +137,11 @@ mod machine;
 mod majority;
 mod members;
 mod membership;
-mod message;
 mod net;
 mod participation;
 mod position;
 mod propose;
+mod protocol;
 pub mod quorum;
 mod raft;
 mod read;
@@ -169,16 +169,16 @@ use std::sync::Arc;
 pub use crate::commands::Commands;
 pub use crate::config::{Limits, RaftConfig};
 pub use crate::error::{
-    KeyError, LogError, ProposeError, RaftError, RequestError, RotationError, StartError,
+    Incompatible, KeyError, LogError, ProposeError, RaftError, RequestError, RotationError, StartError,
 };
 pub use crate::histogram::{Histogram, Latencies};
 pub use crate::history::refuse_diverged;
 pub use crate::key::{ClusterKey, KeyPhase, KeySecret};
-pub use crate::message::Message;
 pub use crate::net::bulk::{BULK_FRAME_BYTES, Bulk};
 pub use crate::net::delta::PageLayout;
 pub use crate::participation::{Incarnation, Participation};
 pub use crate::position::{AppliedState, LogPosition, NodeId, Peer};
+pub use crate::protocol::{Message, OLDEST_RELEASE, PROTOCOLS};
 pub use crate::raft::Raft;
 pub use crate::status::{RaftStatus, ServerState, StopReason};
 pub use crate::witness::{DUMMY_LEADER, LogEnd};
@@ -283,13 +283,6 @@ pub trait StateMachine: Send + Sync + 'static {
     /// The durable state, as in [`StateMachine::applied`], and a description of it for a member that needs
     /// purged entries. Called on a runtime thread, so it copies no data.
     fn snapshot(&self) -> std::io::Result<(AppliedState, Bytes)>;
-
-    /// Converts a description from [`StateMachine::snapshot`] for a member that speaks version `protocol` of
-    /// the protocol between nodes. Called on a runtime thread, before each offer.
-    fn snapshot_for(&self, snapshot: Bytes, protocol: u8) -> std::io::Result<Bytes> {
-        let _ = protocol;
-        Ok(snapshot)
-    }
 
     /// Fetches from node `from` the parts of the described state that this node lacks, and stores them durably for
     /// [`StateMachine::install`]. The parts are committed, so they may be used at once. The fetch may take long, and

@@ -8,6 +8,11 @@ use crate::raft::{CORE_CALL_TIMEOUT, stopped, timed};
 use crate::{LogPosition, NodeId, Participation, Raft, RaftError, ServerState};
 
 impl Raft {
+    /// Whether a member is running, but shares no protocol version with this node, as of the last attempt to connect.
+    pub fn is_incompatible(&self, id: NodeId) -> bool {
+        self.inner.links.is_incompatible(id)
+    }
+
     /// Whether a member has recently responded to a heartbeat. Leader only.
     pub fn is_responsive(&self, id: NodeId) -> bool {
         let metrics = self.inner.core.metrics();

@@ -87,7 +87,7 @@ impl Raft {
 
     /// The old and the new voters, while the configuration is joint. Each group needs its own majority then.
     ///
-    /// A leader of this version adds or removes a voter with one entry. Earlier versions go through a joint
+    /// A leader adds or removes a voter with one entry, but a log of an earlier release can end in a joint
     /// configuration.
     pub fn joint_voters(&self) -> Option<[BTreeSet<NodeId>; 2]> {
         let metrics = self.inner.core.metrics();

@@ -41,16 +41,13 @@ pub struct Participation {
     pub may_campaign: bool,
     /// The incarnation of its cluster, if it knows one.
     pub incarnation: Option<Incarnation>,
-    /// The oldest protocol version whose nodes may lead this one.
-    pub min_protocol: u8,
 }
 
 impl Participation {
     /// A member that matches any incarnation.
-    pub const OPEN: Participation =
-        Participation { is_open: true, may_campaign: true, incarnation: None, min_protocol: 0 };
+    pub const OPEN: Participation = Participation { is_open: true, may_campaign: true, incarnation: None };
 
-    /// Whether a peer belongs to another incarnation. A node without one, such as an earlier version, matches any.
+    /// Whether a peer belongs to another incarnation. A node that knows none yet matches any.
     pub fn is_foreign(&self, peer: Option<Incarnation>) -> bool {
         self.incarnation.zip(peer).is_some_and(|(own, peer)| own != peer)
     }

@@ -401,7 +401,7 @@ impl Raft {
             (self.inner.history.lost_entry()?.index, self.inner.log.last().map_or(0, |at| at.index));
         Some(format!(
             "was rolled back: it ends at entry {last}, but this node had acknowledged entry {lost}. The node is \
-             catching up; if the leader runs an earlier version of Quire, let a third node lead (`quire leader --to ID`)"
+             catching up"
         ))
     }
 

@@ -2,7 +2,7 @@
 //!
 //! An ordinary transfer needs a voter that has the whole log, and a leader whose entries don't get through has none. So it
 //! begins a transfer to no node. openraft then refuses proposals, stops the heartbeats, and tells the voters. They campaign at
-//! once; those of 0.5.0 and earlier do when the heartbeats are overdue.
+//! once.
 //!
 //! The old leader has the longest log, and would win again. So it *abstains*: it doesn't campaign, and sends nothing that the
 //! voters would take for a heartbeat. That ends when it hears from a successor, or after a timeout if none can be elected.

@@ -30,7 +30,6 @@
 //!
 //! | variable | effect |
 //! |---|---|
-//! | `QUIRE_AS_EARLIER=1` | limits a node to the first version of the peer protocol |
 //! | `QUIRE_NO_CLIENT_TIMEOUTS=1` | disables timeouts for slow clients, since every client is slow on a busy machine |
 //! | `QUIRE_LINGERS=1` | delays a node's shutdown after it has lent its vote |
 //! | `QUIRE_CLAIMS_FIT=1` | makes a node report that it is fit to lead, so that it gets the leadership as by an election |
@@ -80,12 +79,6 @@ fn is_due(name: &str) -> bool {
     wanted
         .as_ref()
         .is_some_and(|(wanted, remaining)| wanted == name && remaining.fetch_sub(1, Ordering::Relaxed) == 1)
-}
-
-/// Whether this process speaks only the first version of the peer protocol.
-pub fn emulates_old_protocol() -> bool {
-    static IS_SET: OnceLock<bool> = OnceLock::new();
-    ENABLED && *IS_SET.get_or_init(|| env::var_os("QUIRE_AS_EARLIER").is_some())
 }
 
 /// Whether timeouts for slow clients are disabled.

@@ -63,8 +63,7 @@ pub(crate) struct Member {
 /// The sending half of the stream.
 pub(crate) struct RequestSink {
     pub(crate) send: quinn::SendStream,
-    /// Set if the peer supports packed appends.
-    pub(crate) packer: Option<Packer>,
+    pub(crate) packer: Packer,
     pub(crate) announced: Arc<AnnouncedCommit>,
     /// The maximum number of bytes in flight.
     pub(crate) window: usize,
@@ -263,10 +262,7 @@ where
             .and_then(|sent| sent.withhold(&mut req, Instant::now()));
         let last = sent.insert(SentState::after(sent.as_ref(), &req)).last;
         announced.advance(req.leader_commit.as_ref());
-        let mut body = codec::append(&req);
-        if let Some(packer) = &mut packer {
-            body = packer.pack(body).map_err(network)?;
-        }
+        let body = packer.pack(codec::append(&req)).map_err(network)?;
         let mut chunks = frame::framed(body);
         let size = chunks.iter().map(|c| c.len()).sum::<usize>().min(in_flight.max) as u32;
         in_flight.window.acquire_many(size).await.map_err(network)?.forget();

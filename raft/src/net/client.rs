@@ -240,8 +240,7 @@ impl RaftNetworkV2<C> for Client {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
-        let sender =
-            Sender { node: self.node, offers: &self.offers, machine: &*self.machine, history: &self.history };
+        let sender = Sender { node: self.node, offers: &self.offers, history: &self.history };
         snapshot::send(sender, &self.bulk, self.target, vote, snapshot, cancel).await
     }
 }

@@ -2,25 +2,23 @@
 //!
 //! # Streams
 //! Every stream is bidirectional and starts with a hello: u8 stream kind, u64 node id of the opener (which must match
-//! the id in its certificate). Since protocol 5, a u64 follows: the opener's incarnation, or 0. A node of another
+//! the id in its certificate). A u64 follows: the opener's incarnation, or 0. A node of another
 //! incarnation resets the stream with the code 1.
 //!
 //! | kind | connection | opener sends | response |
 //! |---|---|---|---|
 //! | 1 call | control | one frame: u8 call, body; then ends | one frame; then ends |
-//! | 2 append | data | frames: append | one frame per append, in order: append result |
 //! | 3 request | data | one frame: opaque; then ends | one frame: opaque; then ends |
 //! | 4 bulk | bulk | frames: opaque | frames: opaque |
-//! | 5 snapshot | bulk | one frame: snapshot offer | frames: snapshot reply; then ends |
-//! | 6 packed append | data | frames: packed append | as 2 |
-//! | 7 snapshot with history | bulk | two frames: boundaries, snapshot offer | as 5 |
+//! | 6 append | data | frames: packed append | one frame per append, in order: append result |
+//! | 7 snapshot | bulk | two frames: boundaries, snapshot offer | frames: snapshot reply; then ends |
 //!
 //! A frame is a u32 length and that many bytes.
 //!
 //! | body | fields |
 //! |---|---|
 //! | call 1, append (heartbeat) | as append |
-//! | call 2, vote · call 3, pre-vote | vote, optional last position, u8: 0 · 1 (leadership transfer, up to protocol 4) · 2 and the vote of the leader that transfers |
+//! | call 2, vote · call 3, pre-vote | vote, optional last position, u8: 0 · 2 and the vote of the leader that transfers |
 //! | call 4, leader transfer | vote of the leader, u64 target node, optional last position |
 //! | append | vote, optional previous position, optional commit position, u32 n, n × entry |
 //! | packed append | see `pack.rs` |
@@ -40,7 +38,6 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
-use super::tls::TRANSFER_FROM_SINCE;
 use crate::encode::{self, Malformed, Reader, put_opt_position, put_position, put_vote};
 use crate::types::{C, Entry, LogId, Snapshot, SnapshotMeta, Vote, log_id, position};
 use crate::{LogPosition, NodeId};
@@ -58,12 +55,10 @@ const APPEND_OVERHEAD: usize = 128;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StreamKind {
     Call = 1,
-    Append = 2,
     Request = 3,
     Bulk = 4,
-    Snapshot = 5,
-    Packed = 6,
-    SnapshotWithHistory = 7,
+    Append = 6,
+    Snapshot = 7,
 }
 
 /// The maximum size of an append frame. An entry that exceeds the usual frame limit is sent in a frame of its own.
@@ -82,12 +77,10 @@ pub(crate) fn read_hello(b: [u8; HELLO_BYTES]) -> Result<(StreamKind, NodeId), M
     let [kind, from @ ..] = b;
     let kind = match kind {
         1 => StreamKind::Call,
-        2 => StreamKind::Append,
         3 => StreamKind::Request,
         4 => StreamKind::Bulk,
-        5 => StreamKind::Snapshot,
-        6 => StreamKind::Packed,
-        7 => StreamKind::SnapshotWithHistory,
+        6 => StreamKind::Append,
+        7 => StreamKind::Snapshot,
         _ => return Err(Malformed("stream kind")),
     };
     Ok((kind, NodeId::from_le_bytes(from)))
@@ -98,8 +91,6 @@ pub(crate) fn read_hello(b: [u8; HELLO_BYTES]) -> Result<(StreamKind, NodeId), M
 pub(crate) enum Call {
     Append(AppendEntriesRequest<C>),
     Vote(VoteRequest<C>),
-    /// The vote request of a leadership transfer up to protocol 4, which doesn't name the leader.
-    LegacyTransferVote(VoteRequest<C>),
     PreVote(VoteRequest<C>),
     Transfer(TransferLeaderRequest<C>),
 }
@@ -183,18 +174,6 @@ pub(crate) fn read_append(body: Bytes) -> Result<AppendEntriesRequest<C>, Malfor
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
-impl Call {
-    /// This call as a peer with protocol version `version` can read it.
-    pub(crate) fn for_protocol(self, version: u8) -> Call {
-        match self {
-            Call::Vote(v) if v.leadership_transfer_from.is_some() && version < TRANSFER_FROM_SINCE => {
-                Call::LegacyTransferVote(v)
-            }
-            call => call,
-        }
-    }
-}
-
 /// The body of a call.
 pub(crate) fn call(call: &Call) -> Vec<Bytes> {
     let mut b = BytesMut::with_capacity(128);
@@ -204,14 +183,13 @@ pub(crate) fn call(call: &Call) -> Vec<Bytes> {
             chunks.extend(append(a));
             return chunks;
         }
-        Call::Vote(v) | Call::LegacyTransferVote(v) | Call::PreVote(v) => {
+        Call::Vote(v) | Call::PreVote(v) => {
             b.put_u8(if matches!(call, Call::PreVote(_)) { 3 } else { 2 });
             put_vote(&mut b, &v.vote);
             put_opt(&mut b, &v.last_log_id);
-            match (call, &v.leadership_transfer_from) {
-                (Call::LegacyTransferVote(_), _) => b.put_u8(1),
-                (_, None) => b.put_u8(0),
-                (_, Some(leader)) => {
+            match &v.leadership_transfer_from {
+                None => b.put_u8(0),
+                Some(leader) => {
                     b.put_u8(2);
                     put_vote(&mut b, leader);
                 }
@@ -239,7 +217,6 @@ pub(crate) fn read_call(body: Bytes) -> Result<Call, Malformed> {
             let v = VoteRequest::new(r.vote()?, get_opt(&mut r)?);
             match (kind, r.u8()?) {
                 (2, 0) => Call::Vote(v),
-                (2, 1) => Call::LegacyTransferVote(v),
                 (2, 2) => Call::Vote(VoteRequest { leadership_transfer_from: Some(r.vote()?), ..v }),
                 (3, 0) => Call::PreVote(v),
                 _ => return Err(Malformed("vote request")),

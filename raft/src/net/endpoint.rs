@@ -170,7 +170,8 @@ fn configure(
     config: &RaftConfig,
     key: &ClusterKey,
 ) -> Result<(quinn::ServerConfig, quinn::ClientConfig, Verifier), StartError> {
-    let tls = Tls::new(key, config.node_id, config.protocol).map_err(|e| network("certificates", &e))?;
+    let tls =
+        Tls::new(key, config.node_id, config.protocols.clone()).map_err(|e| network("certificates", &e))?;
     let transport = Arc::new(transport(config)?);
     let crypto = QuicServerConfig::try_from(tls.server).map_err(|e| network("TLS", &e))?;
     let mut server = quinn::ServerConfig::with_crypto(Arc::new(crypto));

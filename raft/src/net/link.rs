@@ -7,7 +7,7 @@
 //! that is gone, and each attempt keeps the stale entry alive. So after some attempts without a response, each also tries an
 //! ephemeral port. Such a connection is kept only if the node's own port fails once more, while the peer is known to be up.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -26,7 +26,7 @@ use super::snapshot::Offers;
 use super::tls;
 use crate::read::AnnouncedCommit;
 use crate::resign::Resignation;
-use crate::{Incarnation, Message, NodeId, RequestError, StateMachine};
+use crate::{Incarnation, Incompatible, Message, NodeId, RequestError, StateMachine};
 
 /// Consecutive timed-out calls after which a connection is closed.
 const MAX_UNANSWERED_CALLS: u32 = 3;
@@ -63,10 +63,14 @@ impl From<LinkError> for RequestError {
     fn from(error: LinkError) -> Self {
         if let LinkError::Connect { peer, cause, .. } = &error
             && peer.as_str() == tls::ANY_NODE
-            && let ConnectError::Handshake(handshake) = &**cause
-            && tls::is_certificate_error(handshake)
         {
-            return RequestError::KeyMismatch(error.to_string());
+            match &**cause {
+                ConnectError::Incompatible(why) => return RequestError::Incompatible(*why),
+                ConnectError::Handshake(handshake) if tls::is_certificate_error(handshake) => {
+                    return RequestError::KeyMismatch(error.to_string());
+                }
+                _ => {}
+            }
         }
         RequestError::Unreachable(error.to_string())
     }
@@ -85,8 +89,20 @@ pub(crate) enum ConnectError {
     ShuttingDown,
     #[error(transparent)]
     Start(#[from] quinn::ConnectError),
-    #[error("{}", tls::describe_error(.0))]
+    #[error(transparent)]
+    Incompatible(Incompatible),
+    #[error(transparent)]
     Handshake(quinn::ConnectionError),
+}
+
+impl From<quinn::ConnectionError> for ConnectError {
+    fn from(error: quinn::ConnectionError) -> Self {
+        if tls::is_version_mismatch(&error) {
+            ConnectError::Incompatible(Incompatible)
+        } else {
+            ConnectError::Handshake(error)
+        }
+    }
 }
 
 /// What a connection carries.
@@ -103,6 +119,9 @@ type LinkKey = (Option<NodeId>, String, Lane);
 /// Addresses that members have announced, which may be newer than the membership's.
 type AnnouncedAddresses = Mutex<HashMap<NodeId, String>>;
 
+/// The members whose last handshake, on any link, found no protocol version in common.
+type IncompatiblePeers = Mutex<HashSet<NodeId>>;
+
 /// All links of a node.
 pub(crate) struct Links {
     pub(crate) endpoint: Arc<Endpoint>,
@@ -112,6 +131,7 @@ pub(crate) struct Links {
     /// Addresses of members that this node knows only from a snapshot that it has not installed yet.
     offered: Mutex<HashMap<NodeId, String>>,
     moved: Arc<AnnouncedAddresses>,
+    incompatible: Arc<IncompatiblePeers>,
     pub(crate) eager: EagerMembers,
     pub(crate) offers: Arc<Offers>,
     pub(crate) announced: Arc<AnnouncedCommit>,
@@ -128,6 +148,7 @@ pub(crate) struct Link {
     /// The peer's address in the membership.
     addr: String,
     moved: Arc<AnnouncedAddresses>,
+    incompatible: Arc<IncompatiblePeers>,
     server_name: String,
     lane: Lane,
     connect_timeout: Duration,
@@ -170,6 +191,7 @@ impl Links {
             connect_timeout,
             links,
             moved,
+            incompatible: Arc::default(),
             offered,
             eager,
             offers,
@@ -192,6 +214,7 @@ impl Links {
                 peer,
                 addr: addr.to_string(),
                 moved: self.moved.clone(),
+                incompatible: self.incompatible.clone(),
                 server_name: peer.map_or(tls::ANY_NODE.to_string(), tls::node_name),
                 lane,
                 connect_timeout: self.connect_timeout,
@@ -243,6 +266,11 @@ impl Links {
         let open = links.values().filter(|link| link.peer == Some(peer) && link.live().is_some());
         let responses = open.map(|link| *link.responded_at.lock().unwrap_or_else(|e| e.into_inner()));
         responses.map(|at| at.map_or(Duration::MAX, |at| at.elapsed())).min()
+    }
+
+    /// See [`crate::Raft::is_incompatible`].
+    pub(crate) fn is_incompatible(&self, peer: NodeId) -> bool {
+        self.incompatible.lock().unwrap_or_else(|e| e.into_inner()).contains(&peer)
     }
 
     /// See [`crate::Raft::deliveries`].
@@ -322,7 +350,9 @@ impl Link {
         {
             return Err(failed(cause.clone()));
         }
-        match self.attempt(&backoff).await {
+        let attempt = self.attempt(&backoff).await;
+        self.record_compatibility(&attempt);
+        match attempt {
             Ok(c) if !self.endpoint.trusts(&c) => Err(LinkError::KeyRotated),
             Ok(c) => {
                 *backoff = Backoff::default();
@@ -347,6 +377,16 @@ impl Link {
                 backoff.until = Some((Instant::now() + delay.min(BACKOFF_MAX), cause.clone()));
                 Err(failed(cause))
             }
+        }
+    }
+
+    fn record_compatibility(&self, attempt: &Result<Connection, ConnectError>) {
+        let Some(peer) = self.peer else { return };
+        let mut incompatible = self.incompatible.lock().unwrap_or_else(|e| e.into_inner());
+        if !matches!(attempt, Err(ConnectError::Incompatible(_))) {
+            incompatible.remove(&peer);
+        } else if incompatible.insert(peer) {
+            tracing::warn!(peer, addr = self.addr, "can't work with this member: {Incompatible}");
         }
     }
 
@@ -394,7 +434,7 @@ impl Link {
         let addrs: Vec<_> = addrs.filter(|a| a.is_ipv4() || !v4).collect();
         let connect = async |addr| {
             let connecting = endpoint.connect(addr, &self.server_name)?;
-            connecting.await.map_err(ConnectError::Handshake)
+            connecting.await.map_err(ConnectError::from)
         };
         let stagger = CONNECT_STAGGER.min(self.connect_timeout / 2 / addrs.len().max(1) as u32);
         let connected = first_success(addrs.into_iter().map(connect), stagger).await;
@@ -411,32 +451,27 @@ impl Link {
     }
 
     /// Opens a stream of the given kind on one of this link's connections.
-    pub(crate) async fn open_on(
+    async fn open_on(
         &self,
         connection: &Connection,
         kind: StreamKind,
     ) -> Result<(SendStream, FrameReader), LinkError> {
         let (mut send, recv) = connection.open_bi().await?;
         send.write_all(&codec::hello(kind, self.node)).await?;
-        if tls::version(connection) >= tls::INCARNATION_SINCE {
-            let incarnation = self.endpoint.participation.borrow().incarnation;
-            send.write_all(&Incarnation::encode(incarnation).to_le_bytes()).await?;
-        }
+        let incarnation = self.endpoint.participation.borrow().incarnation;
+        send.write_all(&Incarnation::encode(incarnation).to_le_bytes()).await?;
         Ok((send, FrameReader::new(recv)))
     }
 
-    /// Opens an append stream, with a packer if the peer supports packed appends.
+    /// Opens an append stream, with its packer.
     pub(crate) async fn open_appends(
         self: &Arc<Self>,
         machine: &Arc<dyn StateMachine>,
-    ) -> Result<(SendStream, FrameReader, Option<Packer>, Delivery), LinkError> {
+    ) -> Result<(SendStream, FrameReader, Packer, Delivery), LinkError> {
         let connection = self.connection().await?;
-        let is_packed = tls::supports_packed(&connection);
-        let kind = if is_packed { StreamKind::Packed } else { StreamKind::Append };
-        let (send, responses) = self.open_on(&connection, kind).await?;
+        let (send, responses) = self.open_on(&connection, StreamKind::Append).await?;
         let delivery = Delivery::new(connection.clone());
-        let packer = is_packed.then(|| self.packer(connection, machine));
-        Ok((send, responses, packer, delivery))
+        Ok((send, responses, self.packer(connection, machine), delivery))
     }
 
     fn packer(self: &Arc<Self>, connection: Connection, machine: &Arc<dyn StateMachine>) -> Packer {
@@ -444,10 +479,9 @@ impl Link {
             let (link, machine) = (self.clone(), machine.clone());
             move |command: &Bytes| if link.needs_whole_commands() { None } else { machine.abridge(command) }
         };
-        let knows_deltas = tls::version(&connection) >= tls::DELTAS_SINCE;
         let (link, machine) = (self.clone(), machine.clone());
         let find_pages = move |command: &Bytes| {
-            if knows_deltas && !link.needs_whole_commands() { machine.page_layout(command) } else { None }
+            if link.needs_whole_commands() { None } else { machine.page_layout(command) }
         };
         Packer::new(move || connection.rtt(), Box::new(abridge), Box::new(find_pages))
     }
@@ -478,27 +512,10 @@ impl Link {
     ) -> Result<Bytes, RequestError> {
         let Message { since, body } = message;
         let connection = self.connection().await?;
-        if since > 1 && tls::version(&connection) < since {
+        if tls::version(&connection) < since {
             return Err(RequestError::PeerTooOld);
         }
-        self.exchange_on(&connection, kind, body, max).await
-    }
-
-    /// As [`Link::exchange`], for a call, which is encoded for the peer's protocol version.
-    pub(crate) async fn call(self: &Arc<Self>, call: Call) -> Result<Bytes, RequestError> {
-        let connection = self.connection().await?;
-        let body = codec::call(&call.for_protocol(tls::version(&connection)));
-        self.exchange_on(&connection, StreamKind::Call, body, MAX_CALL_BYTES).await
-    }
-
-    async fn exchange_on(
-        &self,
-        connection: &Connection,
-        kind: StreamKind,
-        body: Vec<Bytes>,
-        max: usize,
-    ) -> Result<Bytes, RequestError> {
-        let (mut send, mut recv) = self.open_on(connection, kind).await?;
+        let (mut send, mut recv) = self.open_on(&connection, kind).await?;
         let lost = |error| match error {
             FrameError::Foreign => RequestError::Foreign,
             error => RequestError::Lost(error.to_string()),
@@ -510,6 +527,11 @@ impl Link {
         self.unanswered.store(0, Ordering::Relaxed);
         *self.responded_at.lock().unwrap_or_else(|e| e.into_inner()) = Some(Instant::now());
         Ok(response)
+    }
+
+    /// As [`Link::exchange`], for a call.
+    pub(crate) async fn call(self: &Arc<Self>, call: Call) -> Result<Bytes, RequestError> {
+        self.exchange(StreamKind::Call, codec::call(&call).into(), MAX_CALL_BYTES).await
     }
 
     /// Records a timed-out call. After a few in a row, closes the connection without waiting for its idle timeout: the

@@ -1,6 +1,6 @@
 //! Shrinks append requests. Pure functions over bytes; `appends.rs` packs, `server.rs` unpacks.
 //!
-//! - **Delta-encoded**, from protocol 8 on: the pages of a short command are sent as differences (`delta.rs`).
+//! - **Delta-encoded**: the pages of a short command are sent as differences (`delta.rs`).
 //! - **Compressed**, for a distant member. Much of an append repeats earlier data, so all appends of a stream share one
 //!   zstd context. Over a short distance, compression costs more time than it saves.
 //! - **Abridged**, where a long command consists of bytes that the member already has: the state machine shortens it on

@@ -37,7 +37,9 @@ use crate::history::{Contradiction, History};
 use crate::log::LogStore;
 use crate::machine::{Core, Machine, read_core_state};
 use crate::types::{C, LogId, Vote, log_id, position};
-use crate::{Incarnation, LogPosition, NodeId, Participation, RaftStatus, RequestHandler, StateMachine};
+use crate::{
+    Incarnation, Incompatible, LogPosition, NodeId, Participation, RaftStatus, RequestHandler, StateMachine,
+};
 
 /// The maximum number of connections; more are refused.
 const MAX_CONNECTIONS: usize = 512;
@@ -50,9 +52,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the handler may take for a request.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(120);
-/// Delays a conflict response during a rollback. A leader that runs an older version would otherwise resend the same
-/// append in a tight loop.
-const ROLLBACK_BACKOFF: Duration = Duration::from_millis(500);
 /// Close code for a peer that doesn't follow the protocol.
 const PROTOCOL_ERROR_CODE: u32 = 1;
 
@@ -115,8 +114,12 @@ impl Server {
         let addr = incoming.remote_address();
         let connection = match tokio::time::timeout(HANDSHAKE_TIMEOUT, incoming).await {
             Ok(Ok(c)) => c,
+            // The peer retries often. It logs the cause, and so does this node when it dials a member.
+            Ok(Err(e)) if tls::is_version_mismatch(&e) => {
+                return tracing::debug!(%addr, "connection refused: {Incompatible}");
+            }
             Ok(Err(e)) if tls::is_refusal(&e) && !tls::expected_other_node(&e) => {
-                return tracing::warn!(%addr, error = tls::describe_error(&e), "connection refused");
+                return tracing::warn!(%addr, error = %e, "connection refused");
             }
             // The peer has exited meanwhile or has dialed this address's former node, or this node is shutting down.
             Ok(Err(e)) => return tracing::debug!(%addr, error = %e, "handshake aborted"),
@@ -136,7 +139,6 @@ impl Server {
             );
         }
         let mut distrusted = std::pin::pin!(self.links.endpoint.wait_until_untrusted(&connection));
-        let version = tls::version(&connection);
         let reason = loop {
             let accepted = tokio::select! {
                 biased;
@@ -150,7 +152,7 @@ impl Server {
                 Ok((send, recv)) => {
                     let (server, connection) = (self.clone(), connection.clone());
                     tokio::spawn(async move {
-                        match server.serve_stream((peer, addr), version, send, FrameReader::new(recv)).await {
+                        match server.serve_stream((peer, addr), send, FrameReader::new(recv)).await {
                             Ok(()) => {}
                             Err(
                                 error @ (FrameError::Gone(_)
@@ -175,7 +177,6 @@ impl Server {
     async fn serve_stream(
         self: &Arc<Self>,
         (peer, addr): (NodeId, SocketAddr),
-        version: u8,
         mut send: SendStream,
         mut recv: FrameReader,
     ) -> Result<(), FrameError> {
@@ -183,11 +184,8 @@ impl Server {
         if from != peer {
             return Err(malformed(format!("the stream claims to be from node {from}")));
         }
-        let mut incarnation = None;
-        if version >= tls::INCARNATION_SINCE {
-            incarnation =
-                Incarnation::decode(u64::from_le_bytes(with_timeout(TRANSFER_TIMEOUT, recv.take()).await?));
-        }
+        let incarnation =
+            Incarnation::decode(u64::from_le_bytes(with_timeout(TRANSFER_TIMEOUT, recv.take()).await?));
         let mut participation = self.links.endpoint.participation.subscribe();
         if participation.borrow().is_foreign(incarnation) {
             // Fails only if the peer is gone.
@@ -203,7 +201,7 @@ impl Server {
         if self.abandoned.contains(&peer) {
             return Err(gone("the cluster was recovered without this peer"));
         }
-        let refuses = |now: &Participation| !now.accepts(incarnation) || version < now.min_protocol;
+        let refuses = |now: &Participation| !now.accepts(incarnation);
         let refused = async { drop(participation.wait_for(refuses).await) };
         tokio::select! {
             biased;
@@ -222,20 +220,14 @@ impl Server {
     ) -> Result<(), FrameError> {
         match kind {
             StreamKind::Call => self.serve_call((peer, addr), send, recv).await,
-            StreamKind::Append => self.serve_appends((peer, addr), send, recv, None).await,
-            StreamKind::Packed => {
-                let unpacker = Unpacker::new().map_err(gone)?;
-                self.serve_appends((peer, addr), send, recv, Some(unpacker)).await
-            }
+            StreamKind::Append => self.serve_appends((peer, addr), send, recv).await,
             StreamKind::Request => Err(malformed("a request is not a Raft message")),
             StreamKind::Bulk => {
                 let _permit = self.bulk.acquire().await.map_err(gone)?;
                 self.handler.bulk(peer, Bulk::new(send, recv)).await;
                 Ok(())
             }
-            StreamKind::Snapshot | StreamKind::SnapshotWithHistory => {
-                snapshot::receive(self, (peer, addr), kind, send, recv).await
-            }
+            StreamKind::Snapshot => snapshot::receive(self, (peer, addr), send, recv).await,
         }
     }
 
@@ -354,13 +346,6 @@ impl Server {
                 codec::append_result(result.ok().map(|r| r.map_err(StreamAppendError::from)).as_ref())
             }
             Call::Vote(req) => self.vote(peer, req).await?,
-            Call::LegacyTransferVote(req) => {
-                // The target of a transfer campaigns in the term after its leader's. So a request for any other term
-                // doesn't come from a transfer by this node's leader.
-                let term = req.vote.leader_id().term.checked_sub(1);
-                let leader = self.log.vote().filter(|own| Some(own.leader_id().term) == term);
-                self.vote(peer, VoteRequest { leadership_transfer_from: leader, ..req }).await?
-            }
             Call::PreVote(req) => {
                 self.check_sender(&req.vote, peer)?;
                 if req.last_log_id < self.log.last().map(log_id) {
@@ -391,8 +376,8 @@ impl Server {
         (peer, addr): (NodeId, SocketAddr),
         mut send: SendStream,
         recv: FrameReader,
-        unpacker: Option<Unpacker>,
     ) -> Result<(), FrameError> {
+        let unpacker = Unpacker::new().map_err(gone)?;
         let max = self.append_frame;
         // Limits the bytes of appends that the core has not responded to yet, so that a peer that ignores its window
         // blocks.
@@ -408,21 +393,13 @@ impl Server {
                 let (server, permits, read_failure) = (server.clone(), permits.clone(), read_failure.clone());
                 async move {
                     let next = async {
-                        let Some(len) = recv.length(max).await? else { return Ok(None) };
-                        let reserve = async |len: usize| {
-                            let reserve = window.clone().acquire_many_owned((len as u32).min(limit));
-                            reserve.await.map_err(gone)
-                        };
-                        let (permit, body) = match &mut unpacker {
-                            None => {
-                                (reserve(len).await?, recv.expect_slow_frame(max, TRANSFER_TIMEOUT).await?)
-                            }
-                            Some(unpacker) => {
-                                let packed = recv.expect_slow_frame(max, TRANSFER_TIMEOUT).await?;
-                                let permit = reserve(Unpacker::size(&packed, max)?).await?;
-                                (permit, server.restore_append(unpacker.unpack(packed, max)?).await?)
-                            }
-                        };
+                        if recv.length(max).await?.is_none() {
+                            return Ok(None);
+                        }
+                        let packed = recv.expect_slow_frame(max, TRANSFER_TIMEOUT).await?;
+                        let size = (Unpacker::size(&packed, max)? as u32).min(limit);
+                        let permit = window.clone().acquire_many_owned(size).await.map_err(gone)?;
+                        let body = server.restore_append(unpacker.unpack(packed, max)?).await?;
                         let req = codec::read_append(body)?;
                         tracing::trace!(target: "quire_commit", "append received");
                         server.check_sender(&req.vote, peer)?;
@@ -451,9 +428,6 @@ impl Server {
             let result = result.map(|r| r.map_err(StreamAppendError::from));
             if let Ok(Err(StreamAppendError::Conflict(at))) = &result {
                 tracing::debug!(peer, at = at.index(), "append conflicts with the local log");
-                if self.history.lost_entry().is_some_and(|lost| lost.index <= at.index()) {
-                    tokio::time::sleep(ROLLBACK_BACKOFF).await;
-                }
             }
             let body = codec::append_result(result.as_ref().ok());
             with_timeout(TRANSFER_TIMEOUT, frame::write(&mut send, vec![body])).await?;

@@ -15,10 +15,9 @@ use super::codec::{self, SnapshotReply, StreamKind, offer, read_offer, read_snap
 use super::frame::{self, FrameError, FrameReader};
 use super::link::Link;
 use super::server::{Server, gone, with_timeout};
-use super::tls;
+use crate::NodeId;
 use crate::history::History;
 use crate::types::{C, Snapshot, Vote, position};
-use crate::{NodeId, StateMachine};
 
 /// The maximum size of an offer, including the state machine's description of its state.
 const MAX_OFFER_BYTES: usize = 64 << 20;
@@ -72,17 +71,16 @@ impl Offers {
 pub(crate) struct Sender<'a> {
     pub(crate) node: NodeId,
     pub(crate) offers: &'a Offers,
-    pub(crate) machine: &'a dyn StateMachine,
     pub(crate) history: &'a History,
 }
 
 /// Offers a snapshot to a member, and waits until the member has installed it.
 pub(crate) async fn send(
-    Sender { node, offers, machine, history }: Sender<'_>,
+    Sender { node, offers, history }: Sender<'_>,
     link: &Arc<Link>,
     target: NodeId,
     vote: Vote,
-    mut snapshot: Snapshot,
+    snapshot: Snapshot,
     cancel: impl Future<Output = ReplicationClosed>,
 ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
     let index = snapshot.meta.last_log_id.map(|l| l.index());
@@ -91,34 +89,17 @@ pub(crate) async fn send(
         StreamingError::from(Timeout::<C> { action, id: node, target, timeout: STALL_TIMEOUT })
     };
     let exchange = async {
-        let opening = async {
-            let connection = link.connection().await?;
-            let protocol = tls::version(&connection);
-            let kind = if protocol >= tls::BOUNDARIES_SINCE {
-                StreamKind::SnapshotWithHistory
-            } else {
-                StreamKind::Snapshot
-            };
-            Ok::<_, super::link::LinkError>((link.open_on(&connection, kind).await?, protocol))
-        };
-        let opened = tokio::time::timeout(STALL_TIMEOUT, opening).await;
+        let opened = tokio::time::timeout(STALL_TIMEOUT, link.open(StreamKind::Snapshot)).await;
         let opened = opened.map_err(|_| StreamingError::from(Unreachable::from_string("no response")))?;
-        let ((mut send, mut recv), protocol) =
-            opened.map_err(|e| StreamingError::from(Unreachable::from_string(e)))?;
-        snapshot.snapshot = machine.snapshot_for(snapshot.snapshot, protocol).map_err(|error| {
-            tracing::warn!(peer = target, protocol, %error, "snapshot can't be converted for the member");
-            StreamingError::from(Unreachable::from_string(error))
-        })?;
+        let (mut send, mut recv) = opened.map_err(|e| StreamingError::from(Unreachable::from_string(e)))?;
         // Register the offer only once connected: a member that is down must not hold back purges.
         tracing::info!(peer = target, index, "member needs purged entries; snapshot offered");
         let _offer = index.map(|index| offers.begin(index));
         let network = |e: FrameError| StreamingError::from(NetworkError::from_string(e));
-        if protocol >= tls::BOUNDARIES_SINCE {
-            let mut boundaries = history.boundaries();
-            boundaries.retain(|at| Some(at.index) <= index);
-            let boundaries = vec![codec::boundaries(&boundaries)];
-            with_timeout(TRANSFER_TIMEOUT, frame::write(&mut send, boundaries)).await.map_err(network)?;
-        }
+        let mut boundaries = history.boundaries();
+        boundaries.retain(|at| Some(at.index) <= index);
+        let boundaries = vec![codec::boundaries(&boundaries)];
+        with_timeout(TRANSFER_TIMEOUT, frame::write(&mut send, boundaries)).await.map_err(network)?;
         with_timeout(TRANSFER_TIMEOUT, frame::write(&mut send, offer(&vote, &snapshot)))
             .await
             .map_err(network)?;
@@ -149,16 +130,12 @@ pub(crate) async fn send(
 pub(crate) async fn receive(
     server: &Arc<Server>,
     (peer, addr): (NodeId, SocketAddr),
-    kind: StreamKind,
     mut send: SendStream,
     mut recv: FrameReader,
 ) -> Result<(), FrameError> {
-    let boundaries = match kind {
-        StreamKind::SnapshotWithHistory => codec::read_boundaries(
-            with_timeout(TRANSFER_TIMEOUT, recv.expect_frame(MAX_BOUNDARIES_BYTES)).await?,
-        )?,
-        _ => Vec::new(),
-    };
+    let boundaries = codec::read_boundaries(
+        with_timeout(TRANSFER_TIMEOUT, recv.expect_frame(MAX_BOUNDARIES_BYTES)).await?,
+    )?;
     let (vote, snapshot) =
         read_offer(with_timeout(TRANSFER_TIMEOUT, recv.expect_frame(MAX_OFFER_BYTES)).await?)?;
     server.check_sender(&vote, peer)?;

@@ -11,6 +11,7 @@
 //!
 //! TLS 1.3 only, no session resumption, no early data: nothing is ever replayed.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use rcgen::{
@@ -23,43 +24,9 @@ use rustls::server::danger::ClientCertVerifier;
 
 use quinn::crypto::rustls::HandshakeData;
 
+use crate::protocol::{alpn_name, parse_alpn_name};
 use crate::{ClusterKey, NodeId};
 
-/// The ALPN names of the protocol versions, newest first. Peers without a common version fail the handshake.
-///
-/// | version | what is new |
-/// |---|---|
-/// | 2 | packed appends (`pack.rs`), and new node requests |
-/// | 3 | new node requests only |
-/// | 4 | snapshots in a newer format ([`crate::StateMachine::snapshot_for`]), with the boundaries of their history |
-/// | 5 | the vote request of a leadership transfer names the leader that asked for it; streams name their incarnation |
-/// | 6 | new node requests only |
-/// | 7 | new node requests; a leader closes a membership with two voters before it changes them (`membership.rs`) |
-/// | 8 | delta-encoded pages (`delta.rs`), and a new node request |
-/// | 9 | new node requests only |
-///
-/// Each request declares the version that introduced it ([`crate::Message`]).
-pub(crate) const ALPN: [&[u8]; 9] = [
-    b"quire-raft/9",
-    b"quire-raft/8",
-    b"quire-raft/7",
-    b"quire-raft/6",
-    b"quire-raft/5",
-    b"quire-raft/4",
-    b"quire-raft/3",
-    b"quire-raft/2",
-    b"quire-raft/1",
-];
-/// The protocol version that introduced packed appends.
-const PACKED_SINCE: u8 = 2;
-/// The protocol version that added history boundaries (`history.rs`) to snapshot offers.
-pub(crate) const BOUNDARIES_SINCE: u8 = 4;
-/// The protocol version that added the leader's vote to the vote request of a leadership transfer.
-pub(crate) const TRANSFER_FROM_SINCE: u8 = 5;
-/// The protocol version that added the opener's incarnation to each stream.
-pub(crate) const INCARNATION_SINCE: u8 = 5;
-/// The protocol version that introduced delta-encoded pages.
-pub(crate) const DELTAS_SINCE: u8 = 8;
 /// The name that every node's certificate has.
 pub(crate) const ANY_NODE: &str = "cluster.quire";
 /// DER of a PKCS#8 v1 Ed25519 private key, up to the 32 byte seed.
@@ -90,10 +57,9 @@ pub(crate) enum TlsError {
 }
 
 impl Tls {
-    /// Builds the configurations for a node that speaks protocol versions up to `newest`.
-    pub(crate) fn new(key: &ClusterKey, id: NodeId, newest: u8) -> Result<Self, TlsError> {
-        let protocols = ALPN.iter().filter(|name| version_of(name) <= newest).map(|name| name.to_vec());
-        let protocols: Vec<Vec<u8>> = protocols.collect();
+    /// Builds the configurations for a node that speaks these protocol versions.
+    pub(crate) fn new(key: &ClusterKey, id: NodeId, versions: RangeInclusive<u8>) -> Result<Self, TlsError> {
+        let protocols: Vec<_> = versions.rev().map(alpn_name).collect();
         let validity = (rcgen::date_time_ymd(1975, 1, 1), rcgen::date_time_ymd(4096, 1, 1));
         let authority = |seed: [u8; 32]| {
             let mut der = PKCS8_ED25519.to_vec();
@@ -156,44 +122,32 @@ const NO_APPLICATION_PROTOCOL: u8 = 120;
 /// `unknown_ca`, and `decrypt_error`, which rustls sends for a bad signature.
 const CERTIFICATE_ALERTS: [u8; 7] = [42, 43, 44, 45, 46, 48, 51];
 
-/// Whether a handshake failed because one side rejected the other's certificate.
-pub(crate) fn is_certificate_error(error: &quinn::ConnectionError) -> bool {
-    let code = match error {
-        quinn::ConnectionError::ConnectionClosed(close) => close.error_code,
-        quinn::ConnectionError::TransportError(error) => error.code,
-        _ => return false,
-    };
-    CERTIFICATE_ALERTS.iter().any(|&alert| code == quinn::TransportErrorCode::crypto(alert))
-}
-
-/// Describes a connection error, with the remedy for a version mismatch.
-pub(crate) fn describe_error(error: &quinn::ConnectionError) -> String {
-    let version_mismatch = quinn::TransportErrorCode::crypto(NO_APPLICATION_PROTOCOL);
-    let code = match error {
+fn error_code(error: &quinn::ConnectionError) -> Option<quinn::TransportErrorCode> {
+    match error {
         quinn::ConnectionError::ConnectionClosed(close) => Some(close.error_code),
         quinn::ConnectionError::TransportError(error) => Some(error.code),
         _ => None,
-    };
-    if code == Some(version_mismatch) {
-        let supported = ALPN.map(String::from_utf8_lossy).join(" or ");
-        return format!(
-            "the nodes share no protocol version (this one speaks {supported}): run the same version of Quire on all nodes ({error})"
-        );
     }
-    error.to_string()
+}
+
+/// Whether a handshake failed because one side rejected the other's certificate.
+pub(crate) fn is_certificate_error(error: &quinn::ConnectionError) -> bool {
+    CERTIFICATE_ALERTS
+        .iter()
+        .any(|&alert| error_code(error) == Some(quinn::TransportErrorCode::crypto(alert)))
+}
+
+/// Whether a handshake failed because the nodes have no protocol version in common.
+pub(crate) fn is_version_mismatch(error: &quinn::ConnectionError) -> bool {
+    error_code(error) == Some(quinn::TransportErrorCode::crypto(NO_APPLICATION_PROTOCOL))
 }
 
 /// Whether a handshake failed because one side rejected the other's key, cluster or version.
 pub(crate) fn is_refusal(error: &quinn::ConnectionError) -> bool {
-    let code = match error {
-        quinn::ConnectionError::VersionMismatch => return true,
-        quinn::ConnectionError::ConnectionClosed(close) => close.error_code,
-        quinn::ConnectionError::TransportError(error) => error.code,
-        _ => return false,
-    };
     // TLS alerts have 256 codes of their own (RFC 9001, section 4.8).
     let first = u64::from(quinn::TransportErrorCode::crypto(0));
-    (first..=first + 0xff).contains(&u64::from(code))
+    let is_alert = error_code(error).is_some_and(|code| (first..=first + 0xff).contains(&u64::from(code)));
+    is_alert || *error == quinn::ConnectionError::VersionMismatch
 }
 
 /// Whether the peer ended a handshake because this node's certificate names another node than the one it has dialed.
@@ -203,20 +157,10 @@ pub(crate) fn expected_other_node(error: &quinn::ConnectionError) -> bool {
     matches!(error, quinn::ConnectionError::ConnectionClosed(close) if close.error_code == bad_certificate)
 }
 
-/// The protocol version of an ALPN name.
-fn version_of(name: &[u8]) -> u8 {
-    name.last().map_or(0, |digit| digit.wrapping_sub(b'0'))
-}
-
 /// The version that both ends of a connection speak.
 pub(crate) fn version(connection: &quinn::Connection) -> u8 {
     let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
-    data.and_then(|data| data.protocol).map_or(0, |name| version_of(&name))
-}
-
-/// Whether a connection's peer supports packed appends.
-pub(crate) fn supports_packed(connection: &quinn::Connection) -> bool {
-    version(connection) >= PACKED_SINCE
+    data.and_then(|data| parse_alpn_name(&data.protocol?)).unwrap_or(0)
 }
 
 /// The verified certificate of a connection's peer. A node gets a new certificate each time it starts.
@@ -240,13 +184,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn certificates_name_their_node() {
-        let key = ClusterKey::from_bytes([7; 32]);
-        let tls = Tls::new(&key, 42, 4).unwrap();
-        let again = Tls::new(&key, 43, 4).unwrap();
-        assert_eq!(tls.server.alpn_protocols, again.client.alpn_protocols);
-        assert_eq!(ALPN.map(version_of), [9, 8, 7, 6, 5, 4, 3, 2, 1]);
-        assert_eq!(Tls::new(&key, 44, 1).unwrap().client.alpn_protocols, [b"quire-raft/1"]);
+    fn the_newest_protocol_is_preferred() {
+        let tls = Tls::new(&ClusterKey::from_bytes([7; 32]), 42, 9..=10).unwrap();
+        assert_eq!(tls.server.alpn_protocols, [&b"quire-raft/10"[..], b"quire-raft/9"]);
+        assert_eq!(tls.client.alpn_protocols, tls.server.alpn_protocols);
     }
 
     /// Regression: each restart of a node filled the other nodes' logs with refusals.

@@ -14,6 +14,8 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::common::*;
 
+const ALPN: &str = "quire-raft/9";
+
 /// Accepts any server certificate.
 #[derive(Debug)]
 struct AcceptAnyServer;
@@ -185,27 +187,19 @@ async fn send(endpoint: &quinn::Endpoint, addr: SocketAddr, bytes: &[u8]) -> Res
     }
 }
 
-/// Makes a call as the member `from`, in a version of the protocol. Returns the response's frame.
-pub(crate) async fn call(from: NodeId, version: u8, to: SocketAddr, body: &[u8]) -> Vec<u8> {
+/// Makes a call as the member `from`. Returns the response's frame.
+pub(crate) async fn call(from: NodeId, to: SocketAddr, body: &[u8]) -> Vec<u8> {
     let name = format!("node-{from}.quire").leak();
-    let mut stream = if version >= 5 { request_of(from, 0, body) } else { request(from, body) };
-    stream[0] = 1;
-    send(&client(issued(name), &format!("quire-raft/{version}")), to, &stream).await.unwrap().split_off(4)
+    send(&client(issued(name), ALPN), to, &stream(1, from, body)).await.unwrap().split_off(4)
+}
+
+/// A stream of this kind with one frame, from a node without an incarnation.
+fn stream(kind: u8, from: u64, body: &[u8]) -> Vec<u8> {
+    [&[kind][..], &from.to_le_bytes(), &[0; 8], &(body.len() as u32).to_le_bytes(), body].concat()
 }
 
 fn request(from: u64, body: &[u8]) -> Vec<u8> {
-    let mut b = vec![3];
-    b.extend(from.to_le_bytes());
-    b.extend((body.len() as u32).to_le_bytes());
-    b.extend(body);
-    b
-}
-
-/// A request as of protocol 5.
-fn request_of(from: u64, incarnation: u64, body: &[u8]) -> Vec<u8> {
-    let mut stream = request(from, body);
-    stream.splice(9..9, incarnation.to_le_bytes());
-    stream
+    stream(3, from, body)
 }
 
 /// Regression: a node of another cluster with the same key and ids followed the leader, with its own entries.
@@ -241,10 +235,10 @@ async fn only_holders_of_the_key_get_a_response() {
     until("node 1 leads", || node.raft.status().state == ServerState::Leader).await;
     let good = request(9, b"ping");
 
-    let newest = client(issued("node-9.quire"), "quire-raft/7");
-    let nine = client(issued("node-9.quire"), "quire-raft/1");
-    for (endpoint, stream) in [(&newest, &request_of(9, 0, b"ping")), (&nine, &good)] {
-        let reply = send(endpoint, node.addr, stream).await.unwrap();
+    let newest = client(issued("node-9.quire"), "quire-raft/10");
+    let nine = client(issued("node-9.quire"), ALPN);
+    for endpoint in [&newest, &nine] {
+        let reply = send(endpoint, node.addr, &good).await.unwrap();
         assert_eq!(&reply[12..], b"gnip", "the test speaks the protocol");
     }
     // Any peer can obtain a node's certificate, but it is useless without the private key.
@@ -254,34 +248,23 @@ async fn only_holders_of_the_key_get_a_response() {
 
     let cluster = |names: &[&'static str], valid| Credential::Issued(Ca::Cluster(KEY), names.to_vec(), valid);
     for (what, credential, alpn) in [
-        ("no certificate", Credential::Nothing, "quire-raft/1"),
-        ("a certificate of its own", Credential::Own("node-9.quire"), "quire-raft/1"),
+        ("no certificate", Credential::Nothing, ALPN),
+        ("a certificate of its own", Credential::Own("node-9.quire"), ALPN),
         (
             "another cluster's key",
             Credential::Issued(Ca::Cluster([1; 32]), vec!["node-9.quire", "cluster.quire"], ALWAYS_VALID),
-            "quire-raft/1",
+            ALPN,
         ),
-        (
-            "a CA of the same name",
-            Credential::Issued(Ca::SameName, vec!["node-9.quire"], ALWAYS_VALID),
-            "quire-raft/1",
-        ),
-        (
-            "a leaf that signs",
-            Credential::Issued(Ca::Leaf, vec!["node-9.quire"], ALWAYS_VALID),
-            "quire-raft/1",
-        ),
-        ("an expired certificate", cluster(&["node-9.quire"], (1975, 2001)), "quire-raft/1"),
-        ("one that isn't valid yet", cluster(&["node-9.quire"], (4000, 4096)), "quire-raft/1"),
-        ("one that names no node", cluster(&["example.org"], ALWAYS_VALID), "quire-raft/1"),
-        ("one that names two", cluster(&["node-9.quire", "node-8.quire"], ALWAYS_VALID), "quire-raft/1"),
-        ("one that names node 0", cluster(&["node-0.quire"], ALWAYS_VALID), "quire-raft/1"),
-        (
-            "the node's own certificate, without its key",
-            Credential::Borrowed(theirs[0].to_vec()),
-            "quire-raft/1",
-        ),
-        ("another protocol version", issued("node-9.quire"), "quire-raft/99"),
+        ("a CA of the same name", Credential::Issued(Ca::SameName, vec!["node-9.quire"], ALWAYS_VALID), ALPN),
+        ("a leaf that signs", Credential::Issued(Ca::Leaf, vec!["node-9.quire"], ALWAYS_VALID), ALPN),
+        ("an expired certificate", cluster(&["node-9.quire"], (1975, 2001)), ALPN),
+        ("one that isn't valid yet", cluster(&["node-9.quire"], (4000, 4096)), ALPN),
+        ("one that names no node", cluster(&["example.org"], ALWAYS_VALID), ALPN),
+        ("one that names two", cluster(&["node-9.quire", "node-8.quire"], ALWAYS_VALID), ALPN),
+        ("one that names node 0", cluster(&["node-0.quire"], ALWAYS_VALID), ALPN),
+        ("the node's own certificate, without its key", Credential::Borrowed(theirs[0].to_vec()), ALPN),
+        ("an older protocol version", issued("node-9.quire"), "quire-raft/8"),
+        ("a newer protocol version", issued("node-9.quire"), "quire-raft/99"),
         ("another protocol", issued("node-9.quire"), "h3"),
     ] {
         let reply = send(&client(credential, alpn), node.addr, &good).await;
@@ -314,17 +297,11 @@ async fn impostors_and_garbage_lose_their_connection_only() {
     node.raft.initialize(BTreeMap::from([(1, node.peer())])).await.unwrap();
     until("node 1 leads", || node.raft.status().state == ServerState::Leader).await;
     let term = node.raft.status().term;
-    let bystander = client(issued("node-8.quire"), "quire-raft/1");
+    let bystander = client(issued("node-8.quire"), ALPN);
     let steady = bystander.connect(node.addr, "cluster.quire").unwrap().await.unwrap();
 
-    let nine = || client(issued("node-9.quire"), "quire-raft/1");
-    let frame = |kind: u8, body: &[u8]| {
-        let mut b = vec![kind];
-        b.extend(9u64.to_le_bytes());
-        b.extend((body.len() as u32).to_le_bytes());
-        b.extend(body);
-        b
-    };
+    let nine = || client(issued("node-9.quire"), ALPN);
+    let frame = |kind: u8, body: &[u8]| stream(kind, 9, body);
     // A vote request for a high term, in the name of node 3.
     let mut vote = vec![2];
     vote.extend(1000u64.to_le_bytes());
@@ -345,8 +322,9 @@ async fn impostors_and_garbage_lose_their_connection_only() {
         ("an unknown call", frame(1, &[200, 1, 2])),
         ("an empty call", frame(1, b"")),
         ("a frame beyond all limits", huge),
-        ("an append with four billion entries", frame(2, &append)),
-        ("a truncated append", frame(2, &append[..10])),
+        ("an append with four billion entries", frame(1, &[&[1], &append[..]].concat())),
+        ("a truncated append", frame(1, &[&[1], &append[..10]].concat())),
+        ("a malformed packed append", frame(6, &[200; 10])),
     ] {
         let reply = send(&nine(), node.addr, &bytes).await;
         assert!(reply.as_ref().is_err_and(|e| e.contains("malformed")), "{what}: {reply:?}");

@@ -9,13 +9,13 @@ use quire_raft::*;
 use crate::auth;
 use crate::common::*;
 
-/// A cluster whose nodes speak these protocol versions. Its timeouts and openraft's lease outlast the test, so that no
+/// A cluster whose nodes speak up to these protocol versions. Its timeouts and openraft's lease outlast the test, so that no
 /// election is due to them.
 async fn without_timeouts(root: &Path, protocols: &[u8]) -> Vec<Node> {
     let mut nodes = Vec::new();
     for (id, protocol) in (1..).zip(protocols) {
         let mut config = config(id, &root.join(id.to_string()), any_port());
-        (config.protocol, config.election_max) = (*protocol, 10 * TEST_TIMEOUT);
+        (config.protocols, config.election_max) = (9..=*protocol, 10 * TEST_TIMEOUT);
         nodes.push(start_with(config, Arc::default()).await.unwrap());
     }
     nodes[0].raft.initialize(nodes.iter().map(|n| (n.id, n.peer())).collect()).await.unwrap();
@@ -39,9 +39,9 @@ async fn shut_down(nodes: &[Node]) {
 /// With two voters, the transfer needs the vote of the leader, which refuses ordinary candidates.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_transferred_between_protocol_versions() {
-    for older in [1, 4, 5] {
+    for older in [9, 10] {
         let tmp = tempfile::tempdir().unwrap();
-        let nodes = without_timeouts(tmp.path(), &[5, older]).await;
+        let nodes = without_timeouts(tmp.path(), &[10, older]).await;
         for _ in 0..2 {
             let (from, before) = (leader(&nodes).await, write(&nodes).await);
             let to = nodes[1 - from].id;
@@ -57,7 +57,7 @@ async fn leadership_is_transferred_between_protocol_versions() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_proposal_for_one_term_is_not_appended_in_a_later_one() {
     let tmp = tempfile::tempdir().unwrap();
-    let nodes = without_timeouts(tmp.path(), &[5, 5]).await;
+    let nodes = without_timeouts(tmp.path(), &[10, 10]).await;
     let (first, before) = (leader(&nodes).await, write(&nodes).await);
     for (from, to) in [(first, 1 - first), (1 - first, first)] {
         nodes[from].raft.transfer_leader(nodes[to].id).await.unwrap();
@@ -74,7 +74,7 @@ async fn a_proposal_for_one_term_is_not_appended_in_a_later_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_transfer_by_the_present_leader_gets_a_vote() {
     let tmp = tempfile::tempdir().unwrap();
-    let nodes = without_timeouts(tmp.path(), &[5; 3]).await;
+    let nodes = without_timeouts(tmp.path(), &[10; 3]).await;
     let earlier = write(&nodes).await;
     nodes[0].raft.transfer_leader(2).await.unwrap();
     let last = write(&nodes).await;
@@ -82,22 +82,16 @@ async fn only_a_transfer_by_the_present_leader_gets_a_vote() {
     nodes.iter().for_each(|node| node.raft.set_participation(member(false)));
 
     // Node 3 asks with a complete log. In one term, a higher id beats the leader's.
-    let is_granted = async |voter: &Node, version: u8, from: LogPosition| {
-        let transfer = match version {
-            4 => vec![1],
-            _ => [vec![2], numbers(&[from.term, from.leader]), vec![1]].concat(),
-        };
+    let is_granted = async |voter: &Node, from: LogPosition| {
+        let transfer = [vec![2], numbers(&[from.term, from.leader]), vec![1]].concat();
         let log = numbers(&[last.term, last.leader, last.index]);
         let request = [vec![2], numbers(&[from.term + 1, 3]), vec![0, 1], log, transfer].concat();
-        auth::call(3, version, voter.addr, &request).await[18] == 1
+        auth::call(3, voter.addr, &request).await[18] == 1
     };
-    for version in [4, 5] {
-        for voter in &nodes[..2] {
-            assert!(!is_granted(voter, version, earlier).await, "node {}, protocol {version}", voter.id);
-        }
+    for voter in &nodes[..2] {
+        assert!(!is_granted(voter, earlier).await, "node {}", voter.id);
     }
-    assert!(is_granted(&nodes[0], 4, last).await);
-    assert!(is_granted(&nodes[1], 5, last).await);
+    assert!(is_granted(&nodes[1], last).await);
     shut_down(&nodes).await;
 }
 

@@ -14,4 +14,5 @@ mod elections;
 mod members;
 mod retention;
 mod time_travel;
+mod versions;
 mod witness;

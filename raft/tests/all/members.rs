@@ -250,7 +250,7 @@ async fn a_joint_configuration_of_an_earlier_version_is_ended() {
         let append = joint_configuration(&nodes, [&[1, 2, 3], &[1, 2]]);
         for node in &nodes {
             node.raft.set_participation(member(node.id == leader));
-            auth::call(9, 4, node.addr, &append).await;
+            auth::call(9, node.addr, &append).await;
         }
         propose(&rafts(&nodes), Bytes::from_static(b"joint")).await;
         let raft = nodes[leader as usize - 1].raft.clone();

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -319,26 +318,6 @@ async fn a_change_fails_if_another_membership_follows_its_close() {
     assert!(matches!(refused, Err(RaftError::MembershipChanging(_))), "{refused:?}");
     assert_eq!(nodes[0].raft.log_end().await.unwrap().membership, opened);
     nodes[0].raft.demote(2).await.unwrap();
-    shut_down(&nodes).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_below_the_minimum_protocol_is_ignored() {
-    let tmp = tempfile::tempdir().unwrap();
-    let start = async |id: NodeId, protocol| {
-        let config = RaftConfig { protocol, ..config(id, &tmp.path().join(id.to_string()), any_port()) };
-        start_with(config, Arc::default()).await.unwrap()
-    };
-    let mut nodes = [start(1, 6).await, start(2, 7).await];
-    nodes[1].raft.set_participation(Participation { min_protocol: 6, ..member(false) });
-    nodes[0].raft.initialize(nodes.iter().map(|node| (node.id, node.peer())).collect()).await.unwrap();
-    write(&nodes[0], "before").await;
-    nodes[1].raft.set_participation(Participation { min_protocol: 7, ..member(false) });
-    nodes[0].raft.read_barrier(TEST_TIMEOUT).await.unwrap_err();
-    until("the follower hears nothing", || nodes[1].raft.leader().is_err()).await;
-    nodes[0].raft.shutdown().await;
-    nodes[0] = nodes[0].restart().await;
-    converge(&nodes, write(&nodes[0], "upgraded").await.index).await;
     shut_down(&nodes).await;
 }
 

@@ -1,4 +1,4 @@
-//! A released node can decode every request that the current build would send it.
+//! The previous release can decode every request that the current build would send it. An older node is refused.
 //!
 //! The requests are generated from their types and decoders, so new variants and fields are covered as they are added.
 //! Golden files pin the bytes of those with a fixed layout: Raft's own, forwarded SQL, transfers, and the gate's frames.
@@ -9,18 +9,22 @@ use futures_util::future::BoxFuture;
 use quire_node_apps::RunReport;
 use quire_node_engine::cluster::{PeerRequest, leases};
 use quire_raft::{
-    AppliedState, Bulk, ClusterKey, Committed, Message, NodeId, Peer, Raft, RaftConfig, RequestError,
-    RequestHandler, StateMachine,
+    AppliedState, Bulk, ClusterKey, Committed, Message, NodeId, PROTOCOLS, Peer, Raft, RaftConfig,
+    RequestError, RequestHandler, StateMachine,
 };
-use quire_tests::cluster::TestCluster;
+use quire_tests::admin::{quire, quire_json};
+use quire_tests::chaos::store::Store;
+use quire_tests::chaos::verdict::require_tolerance;
+use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
 use quire_tests::released::previous;
 use quire_tests::samples::samples;
-use quire_tests::{Programs, scaled_timeout};
+use quire_tests::{Programs, retry, scaled_timeout};
 use quire_vfs::gate::proto::{Request, Response};
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
+use std::time::Duration;
 
 fn start(released: &Programs) -> TestCluster {
     let mut test = TestCluster::prepare(1, &[]);
@@ -57,13 +61,13 @@ async fn a_released_node_decodes_all_requests_of_nodes() {
     let requests = samples::<PeerRequest>().into_iter().map(|request| (format!("{request:?}"), request));
     let mut known = HashMap::new();
     for (text, request) in requests.collect::<BTreeMap<_, _>>() {
-        let is_known = was_sent(&text, request.send_by(send).await);
+        let is_known = was_sent(&text, send(request.message()).await);
         let nested = match &request {
             PeerRequest::App { request, .. } => Some(std::mem::discriminant(request)),
             _ => None,
         };
         let is_variant_known = *known.entry((std::mem::discriminant(&request), nested)).or_insert(is_known);
-        assert_eq!(is_known, is_variant_known, "a field of this request needs a fallback: {text}");
+        assert_eq!(is_known, is_variant_known, "a new field needs a request of its own: {text}");
     }
     assert!(known.values().any(|is_known| *is_known));
     for (bytes, message) in lease_requests() {
@@ -107,6 +111,63 @@ fn a_released_node_decodes_all_reports_of_commands() {
         let json = serde_json::to_string(&report).unwrap();
         assert!(is_accepted(&json), "the released node rejects {json}");
     }
+}
+
+/// Puts a node that speaks only refused protocols at the address of a member that has ended.
+async fn start_refused(test: &TestCluster, id: u64) -> Raft {
+    let key = ClusterKey::load(test.dir.path().join("cluster.key")).unwrap();
+    let (dir, address) = (test.dir.path().join("refused"), test.node(id).raft.parse().unwrap());
+    let config = RaftConfig {
+        protocols: 1..=PROTOCOLS.start() - 1,
+        segment_bytes: 1 << 20,
+        ..RaftConfig::new(id, dir, address, Peer::default(), key)
+    };
+    Raft::start(config, Arc::new(NonMember), Arc::new(NonMember)).await.unwrap()
+}
+
+/// Waits until the status on node 1 fails because of a member's version.
+fn wait_reported(test: &TestCluster) {
+    test.wait("the status to name the version", || {
+        let output = quire(&["status", "--http-addr", &test.node(1).http]);
+        let text = String::from_utf8_lossy(&output.stdout);
+        !output.status.success() && text.contains("incompatible") && text.contains("Stop all nodes")
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_member_of_an_older_release_is_reported_and_not_removed_as_dead() {
+    let mut test = TestCluster::start(5, &[]);
+    test.make_leader(1);
+    test.kill(4);
+    let refused = start_refused(&test, 4).await;
+    wait_reported(&test);
+    quire_json(&["config", "set", "remove-dead-after-s", "10", "--http-addr", &test.node(1).http]);
+    // Node 4 has been silent for longer, and has the lower id.
+    test.kill(5);
+    test.wait("a removal", || test.node(1).voters().is_some_and(|voters| voters.len() < 5));
+    assert_eq!(test.node(1).voters().unwrap(), [1, 2, 3, 4]);
+    refused.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_node_of_a_pair_does_not_take_over_from_an_older_release() {
+    /// Several times what a takeover takes with these elections.
+    const TAKEOVER_TIME: Duration = Duration::from_secs(8);
+    let store = Store::server(None).unwrap();
+    let mut test = TestCluster::prepare(2, &[QUICK_ELECTIONS, "--witness --archive", &store.url()]);
+    test.cluster.nodes.iter_mut().for_each(|node| node.env = store.environment());
+    test.cluster.start().unwrap();
+    retry(|| require_tolerance(&test.node(1).http)).unwrap();
+    test.kill(1);
+    test.kill(2);
+    let refused = start_refused(&test, 2).await;
+    test.start_node(1);
+    wait_reported(&test);
+    tokio::time::sleep(TAKEOVER_TIME).await;
+    assert_eq!(test.node(1).voters().unwrap(), [1, 2]);
+
+    refused.shutdown().await;
+    test.wait("a takeover", || test.node(1).voters() == Some(vec![1]));
 }
 
 /// The state of a node that never joins, and so gets neither entries nor requests.

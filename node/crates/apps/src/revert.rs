@@ -35,7 +35,7 @@ pub struct FinishedRevert {
 /// The requests of a revert, in their order. All but the first are for the leader, and return the index to wait for.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum RevertStep {
-    /// Checks that a node knows reverts.
+    /// Sent only by 0.7.0, to each voter before it begins.
     Check,
     /// Records the revert to this entry.
     Begin(u64),

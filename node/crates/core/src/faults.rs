@@ -107,6 +107,8 @@ causes! {
 
     /// One or more members don't respond.
     MembersDown: Node, Degraded;
+    /// A member is running, but its version and this node's can't work together.
+    IncompatibleVersion: Node, Degraded;
     /// A member responds, but sends no report.
     NoReport: Node, Degraded;
     /// A member has no contact with the leader.
@@ -284,7 +286,7 @@ causes! {
     /// A new archive has the key of the former one. That is right after a move, and wrong after a leak.
     ArchiveKeyKept: Protection, Ok;
 
-    /// The members run different versions, or one is too old to report its state.
+    /// The members run different versions.
     MixedVersions: Version, Warning;
     /// A member lacks a SQLite extension that others load.
     ExtensionMissing: Node, Ok;

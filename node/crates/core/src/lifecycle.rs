@@ -453,7 +453,6 @@ impl Lifecycle {
             may_campaign: is_active && !self.observed.is_stopping,
             // Without a log, the record is that of a cluster which the node has left behind.
             incarnation: self.record.incarnation.filter(|_| is_open || self.observed.has_log),
-            min_protocol: 0,
         }
     }
 

@@ -207,7 +207,7 @@ pub enum WitnessStatus {
     },
     /// The archive can't be a witness. That lasts until a setting is changed, or the node is restarted.
     Refused {
-        /// The cause. Version 0.5.0 appends the remedy.
+        /// The cause.
         why: String,
     },
     /// This node is the only voter, after a takeover or a lent vote.

@@ -350,53 +350,16 @@ fn golden_requests_of_nodes() {
         let read: PeerRequest = serde_json::from_str(line).unwrap();
         assert_eq!(json(&read), json(request));
     }
-    let (raft_addr, http_addr) = address();
     let responses = [
-        // As earlier versions send it.
-        PeerResponse::Hello {
-            node_id: 2,
-            initialized: true,
-            raft_addr,
-            http_addr,
-            admitted: None,
-            busy: None,
-            time: None,
-            stopping: None,
-            archive: None,
-            restore_from: None,
-            instance: None,
-            name: None,
-            profile: None,
-            names: Vec::new(),
-        },
         PeerResponse::Index(77),
         PeerResponse::NotLeader(Some(address().0)),
         PeerResponse::NotLeader(None),
         PeerResponse::Unavailable("later".into()),
         PeerResponse::Refused("no".into()),
         PeerResponse::NotMember,
-        {
-            let (raft_addr, http_addr) = address();
-            PeerResponse::Hello {
-                node_id: 2,
-                initialized: false,
-                raft_addr,
-                http_addr,
-                admitted: Some(true),
-                busy: None,
-                time: None,
-                stopping: None,
-                archive: None,
-                restore_from: None,
-                instance: None,
-                name: None,
-                profile: None,
-                names: Vec::new(),
-            }
-        },
     ];
     let json = |response: &PeerResponse| serde_json::to_string(response).unwrap();
-    let kept = golden("peers-1-responses.jsonl", lines(responses.iter().map(json).collect()).as_bytes());
+    let kept = golden("peers-9-responses.jsonl", lines(responses.iter().map(json).collect()).as_bytes());
     for (line, response) in String::from_utf8(kept).unwrap().lines().zip(&responses) {
         let read: PeerResponse = serde_json::from_str(line).unwrap();
         assert_eq!(json(&read), json(response));
@@ -434,19 +397,18 @@ fn golden_identities_of_members() {
         initialized: true,
         raft_addr: "10.0.0.2:4002".into(),
         http_addr: "10.0.0.2:4001".into(),
-        admitted: Some(true),
-        busy: Some(true),
-        time: Some(1_700_000_000_000),
-        stopping: None,
+        busy: true,
+        time: 1_700_000_000_000,
+        stopping: false,
         archive: Some("s3://bucket/new".into()),
         restore_from: Some("s3://bucket/old".into()),
-        instance: Some("boot/1/2".into()),
-        name: Some("b".into()),
-        profile: None,
+        instance: "boot/1/2".into(),
+        name: "b".into(),
+        profile: Box::default(),
         names: vec![(3, "c".into())],
     };
     let dialogue = (PeerRequest::HasMet { writer: 2, instance: "boot/1/2".into() }, hello);
-    let kept = golden("peers-6-identities.json", &serde_json::to_vec(&dialogue).unwrap());
+    let kept = golden("peers-9-identities.json", &serde_json::to_vec(&dialogue).unwrap());
     let read: (PeerRequest, PeerResponse) = serde_json::from_slice(&kept).unwrap();
     assert_eq!(format!("{read:?}"), format!("{dialogue:?}"));
 }

@@ -67,15 +67,12 @@ fn golden_statements() {
         kind: Kind::Request,
         text: false,
         timeout: Duration::from_millis(1500),
-        number: None,
+        number: 7,
         query: "timings&db=app".into(),
         body: Bytes::from_static(b"[\"SELECT 1\"]"),
     };
-    let stored = golden("statements-1-request", &forward.encode());
-    assert_eq!(statements::Forward::decode(&stored.into()), Some(forward.clone()));
-    let numbered = statements::Forward { number: Some(7), ..forward };
-    let stored = golden("statements-1-numbered", &numbered.encode());
-    assert_eq!(statements::Forward::decode(&stored.into()), Some(numbered));
+    let stored = golden("statements-1-numbered", &forward.encode());
+    assert_eq!(statements::Forward::decode(&stored.into()), Some(forward));
     let requests = vec![(7, Some(Bytes::from_static(b"{\"results\":[]}"))), (8, None)];
     let request = statements::ConsentRequest { id: ID, requests };
     let stored = golden("statements-1-question", &request.encode());

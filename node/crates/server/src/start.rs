@@ -25,7 +25,6 @@ use quire_node_engine::tasks::{REPLAY_TIMEOUT, RunningNode};
 use quire_node_engine::uploader::resolver::ViewResolver;
 use quire_node_engine::uploader::{bootstrap, shutdown, task as archive_task, writer_lease};
 use quire_raft::{ClusterKey, Participation, Peer, Raft, RaftConfig, StartError};
-use quire_vfs::fault;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -266,9 +265,6 @@ fn raft_config(config: &Config, key: ClusterKey) -> RaftConfig {
     raft.adapts = config.adapts;
     raft.segment_bytes = config.segment_bytes;
     raft.participation = Participation::default();
-    if fault::emulates_old_protocol() {
-        raft.protocol = 1;
-    }
     raft
 }
 

@@ -541,7 +541,7 @@ impl Transition<'_> {
                 let grant = Grant { token: lease.token, base: last, pages: self.replica.pages };
                 match waiter.reply {
                     Recipient::Session(reply) => self.actions.push(WriteAction::SendGrant(reply, Ok(grant))),
-                    Recipient::Pipeline => self.open_shared_lease(route),
+                    Recipient::Pipeline => self.open_shared_lease(),
                     Recipient::Holder => {}
                 }
                 if waiter.reserves {

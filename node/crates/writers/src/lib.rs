@@ -130,8 +130,6 @@ pub trait ClusterView {
     fn lease_timeouts(&self) -> LeaseTimeouts;
     /// How long a proposal may stay undecided.
     fn commit_timeout(&self) -> Duration;
-    /// Whether all members can read chained entries.
-    fn may_chain(&self) -> bool;
     /// Whether the leader has announced a transfer of its leadership, or has just been lost.
     fn expects_leader_change(&self) -> bool;
     /// Whether this leader grants no leases, as it is about to transfer its leadership.

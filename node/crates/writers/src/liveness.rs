@@ -6,9 +6,9 @@
 //!         └──◄────────────── reply: process id, is it running ────────┘
 //! ```
 //!
-//! The probe fails if the app is stopped, if the message that granted or returned its lease was lost, or if its node
-//! runs an earlier version that doesn't support probes. The app then loses the lease after a timeout
-//! ([`quire_node_core::lease::LeaseTimeouts`]). An app that exits needs no probe, as its connection closes.
+//! The probe fails if the app is stopped, or if the message that granted or returned its lease was lost. The app then
+//! loses the lease after a timeout ([`quire_node_core::lease::LeaseTimeouts`]). An app that exits needs no probe, as its
+//! connection closes.
 //!
 //! The lease holder is reported to waiting apps and in `/status`.
 

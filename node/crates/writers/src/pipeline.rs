@@ -53,8 +53,6 @@ pub(crate) struct Pipeline {
     request: Option<Option<u64>>,
     /// Why the last lease request failed. Cleared when a turn is granted.
     refusal: Option<Refusal>,
-    /// A leader whose version can't share a lease.
-    old_lessor: Option<u64>,
     lease: Option<SharedLease>,
     pub chain: UnpublishedChain,
     batch: ProposalBatch,
@@ -116,8 +114,6 @@ struct SharedLease {
     session: SessionId,
     claim: Option<u64>,
     since: Instant,
-    /// Whether the lessor ends the lease with the first commit.
-    is_single: bool,
     turn: Option<ActiveTurn>,
     /// The turn of a large transaction that was submitted, which is the lease's last. A leader change voids its parts,
     /// so its app gets the turn back to send them again.
@@ -252,8 +248,8 @@ impl Transition<'_> {
         drains: bool,
     ) -> Submitted {
         let link = match &mut self.pipeline.lease {
-            Some(lease) if !lease.is_single => LinkTo::Shared(lease.last_submitted.replace(txn.id())),
-            _ => LinkTo::SingleLease,
+            Some(lease) => LinkTo::Shared(lease.last_submitted.replace(txn.id())),
+            None => LinkTo::SingleLease,
         };
         let turn = self.pipeline.lease.as_mut().and_then(|lease| lease.turn.take());
         let (turn_time, is_resumed) =
@@ -315,11 +311,6 @@ impl Transition<'_> {
         is_latest
     }
 
-    /// Records whether the leader that responds to the pipeline's request runs a version without shared leases.
-    pub fn set_old_lessor(&mut self, lessor: Option<u64>) {
-        self.pipeline.old_lessor = lessor;
-    }
-
     /// Records whether other writers wait for this lease, as its lessor has reported with an outcome.
     pub fn record_contention(&mut self, token: u64, is_contended: bool) {
         let is_current = self.shared_route().is_some_and(|route| route.lease.token == token);
@@ -355,7 +346,7 @@ impl Transition<'_> {
     }
 
     /// Starts a shared lease, now that the pipeline's session has been admitted.
-    pub(crate) fn open_shared_lease(&mut self, route: Route) {
+    pub(crate) fn open_shared_lease(&mut self) {
         let (Some(session), Some(claim)) = (self.pipeline.next_session.take(), self.pipeline.request.take())
         else {
             return;
@@ -364,7 +355,6 @@ impl Transition<'_> {
             session,
             claim,
             since: self.now,
-            is_single: self.pipeline.old_lessor == Some(route.lessor),
             turn: None,
             large_turn: None,
             confirming: Vec::new(),
@@ -409,15 +399,14 @@ impl Transition<'_> {
     fn resume_shared_lease(&mut self) {
         let Some(session) = self.pipeline.lease.as_ref().map(|lease| lease.session) else { return };
         let LeaseState::Reacquired(route) = self.lease_state(session) else { return };
-        let Pipeline { lease: Some(lease), chain, old_lessor, .. } = &mut *self.pipeline else { return };
-        lease.is_resumable &= chain.can_retry() && *old_lessor != Some(route.lessor);
+        let Pipeline { lease: Some(lease), chain, .. } = &mut *self.pipeline else { return };
+        lease.is_resumable &= chain.can_retry();
         if !lease.is_resumable {
             return;
         }
         let is_large = lease.large_turn.is_some();
         lease.turn =
             lease.turn.take().or(lease.large_turn.take()).map(|turn| ActiveTurn { is_resumed: true, ..turn });
-        lease.is_single = false;
         if let Some(at) = chain.first_undecided().filter(|_| is_large) {
             self.remove_links(at, &Outcome::Refused(ProposalError::LargeTxnIncomplete.to_string()));
         }
@@ -486,7 +475,7 @@ impl Transition<'_> {
         }
         let is_used_up = lease.turns >= MAX_CONTENDED_TURNS || now >= lease.since + MAX_CONTENDED_TIME;
         lease.is_closing |= is_blocked
-            || lease.turns > 0 && (lease.is_single || is_contended && is_used_up)
+            || lease.turns > 0 && is_contended && is_used_up
             || queue.front().is_some_and(|next| next.request.claim != lease.claim);
         let is_ready = |next: &mut Queued| is_drained || next.request.overlaps && chain.is_extensible();
         if !lease.is_closing

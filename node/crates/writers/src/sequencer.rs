@@ -81,9 +81,7 @@ impl Transition<'_> {
             (None, Some(after)) => {
                 self.lessor.last_commit.filter(|(id, _)| *id == after).and_then(|(_, index)| committed(index))
             }
-            (Some(last), Some(after))
-                if last.id == after && last.token == token && self.cluster.may_chain() =>
-            {
+            (Some(last), Some(after)) if last.id == after && last.token == token => {
                 last.index.map(|index| Base { index, is_chained: true })
             }
             (Some(_), _) => None,

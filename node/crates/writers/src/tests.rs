@@ -26,7 +26,6 @@ type GrantReceiver = oneshot::Receiver<Result<Grant, Refusal>>;
 struct Cluster {
     is_leader: bool,
     fate: Option<Fate>,
-    has_old_member: bool,
     is_transferring: bool,
     lease_timeout: Option<Duration>,
     sessions: std::cell::Cell<u64>,
@@ -69,10 +68,6 @@ impl ClusterView for Cluster {
 
     fn commit_timeout(&self) -> Duration {
         COMMIT_TIMEOUT
-    }
-
-    fn may_chain(&self) -> bool {
-        !self.has_old_member
     }
 
     fn expects_leader_change(&self) -> bool {

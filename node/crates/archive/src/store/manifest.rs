@@ -17,7 +17,7 @@ use quire_node_core::settings::{ClusterSettings, Epoch};
 use quire_node_core::uncertain::UncertainPeriod;
 use quire_node_util::lock::lock;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -73,7 +73,7 @@ pub struct ArchiveManifest {
     /// The periods in which a time doesn't identify a single state, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub uncertain: Vec<UncertainPeriod>,
-    /// The cluster's settings and its apps' records, without node ids. Versions up to 0.4.0 ignore and drop this field.
+    /// The cluster's settings and its apps' records, without node ids. Versions up to 0.4.0 stored none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, String>,
     /// Set if `quire.json` is stale and this is the owner's takeover record: when that file was written, in
@@ -93,15 +93,11 @@ pub struct ArchiveWriter {
     pub instance: String,
     /// The intended number of voters in the writer's cluster ([`quire_node_core::voters`]).
     pub voters: usize,
-    /// The members that count towards it. Only version 0.3.0 reads this field, and earlier ones lack it.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub voter_ids: BTreeSet<u64>,
     /// When the writer wrote the manifest, in milliseconds since 1970.
     pub time: u64,
     /// Whether the writer was shutting down at that time.
     pub stopped: bool,
-    /// Whether the writer has `--ephemeral`, and so [hands the archive over](crate::handover). Versions up to 0.6.0
-    /// ignore this field, and drop it when they write.
+    /// Whether the writer has `--ephemeral`, and so [hands the archive over](crate::handover).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ephemeral: bool,
 }
@@ -471,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_without_voter_ids_is_read_and_written_unchanged() {
+    fn a_plain_manifest_is_read_and_written_unchanged() {
         let text = r#"{"version":2,"cluster":"c","index":7,"term":1,"databases":{"3":{"name":"app","last":7}},"time":5,"open":{},"size":9,"oldest":null,"interval":500,"epochs":[{"id":"a","branch":1,"first":2}],"writer":{"node":1,"host":"h","instance":"i","voters":3,"time":6,"stopped":false}}"#;
         let manifest = StoredManifest::parse(&Path::default(), text.as_bytes()).unwrap();
         assert_eq!(serde_json::to_string(&manifest).unwrap(), text);

@@ -12,8 +12,6 @@ pub(crate) enum AdmissionError {
     Raft(#[from] RaftError),
     #[error("no quorum: the cluster is still being started")]
     Starting,
-    #[error("timed out: requesting the version of {address}: {error}")]
-    UnknownVersion { address: String, error: RequestError },
     #[error("timed out: contacting node {id} at {address}: {response:?}")]
     Unidentified { id: NodeId, address: String, response: Box<Result<PeerResponse, RequestError>> },
     #[error("no quorum: node {label} can't be replaced yet: {error}")]

@@ -20,7 +20,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
-use tracing::warn;
 
 /// Interval between a leader's searches for silent members.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -87,10 +86,6 @@ async fn ask_leader(node: &Arc<Node>, request: PeerRequest, timeout: Duration) -
                 failed @ (Outcome::Failed, _) => failure = Some(failed),
                 definite => return definite,
             },
-            Err(RequestError::PeerTooOld) => {
-                warn!(address, "runs a version of Quire that doesn't check who joins");
-                return (Outcome::Accepted(None), String::new());
-            }
             Err(RequestError::Foreign) => {
                 why = describe_failure(&address, &RequestError::Foreign);
                 // An outdated `--join` may name another cluster's nodes, which says nothing about this one's voters.
@@ -107,7 +102,7 @@ async fn ask_leader(node: &Arc<Node>, request: PeerRequest, timeout: Duration) -
 /// Requires credentials if the leader at this address does. Returns whether that leader has responded.
 async fn inherit_local_auth(node: &Arc<Node>, address: &str) -> bool {
     let Ok(PeerResponse::Hello { profile, .. }) = greet(node, address).await else { return false };
-    if profile.is_some_and(|profile| profile.local_auth) {
+    if profile.local_auth {
         local_auth::inherit(node).await;
     }
     true
@@ -186,8 +181,7 @@ pub(super) async fn check_address(node: &Arc<Node>) -> Explained {
     for response in by_id.chain(by_address.into_iter().map(|(response, _)| response)) {
         match response {
             Ok(PeerResponse::Duplicate(original)) => return duplicate(node, &original),
-            // An earlier version checks only as the leader, when this node announces itself.
-            Ok(PeerResponse::Index(_)) | Err(RequestError::PeerTooOld) => is_checked = true,
+            Ok(PeerResponse::Index(_)) => is_checked = true,
             _ => {}
         }
     }

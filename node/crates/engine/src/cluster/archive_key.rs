@@ -1,5 +1,5 @@
 //! Checks that every member could write an encrypted archive, before the cluster begins one. A leader with another key
-//! would start it with a key that the others lack, and an earlier version would ignore the setting and stop archiving.
+//! would start it with a key that the others lack.
 
 use super::client::call;
 use super::message::{PeerRequest, PeerResponse};
@@ -20,11 +20,6 @@ pub(super) fn serve() -> PeerResponse {
 
 fn logged_url(node: &Node) -> Option<String> {
     node.settings().cluster().borrow().archive_url().map(str::to_owned)
-}
-
-/// Whether the archive in the log, or the one in effect on this node, is encrypted.
-pub(super) fn is_needed(node: &Node) -> bool {
-    logged_url(node).into_iter().chain(node.archive().url()).any(|url| is_encrypted(&url))
 }
 
 /// Whether a switch to this URL begins an encrypted archive. Fails if the prefix seems to be a mistake.
@@ -65,7 +60,6 @@ pub(super) async fn check_members(node: &Arc<Node>) -> Result<(), PeerResponse> 
                 node.label(node.id())
             ),
             PeerResponse::ArchiveKey(Err(why)) => format!("has none: {why}"),
-            PeerResponse::Refused(_) => "runs an earlier version of Quire: upgrade it".to_owned(),
             _ if needs_all => "doesn't respond: start it, or remove it".to_owned(),
             _ => continue,
         };

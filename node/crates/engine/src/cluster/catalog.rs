@@ -1,7 +1,7 @@
 //! Creates, drops and verifies the cluster's databases through log entries that the leader appends, and opens this
 //! node's replicas.
 
-use crate::cluster::{LeaderError, PeerRequest, call_leader, leases, read_index};
+use crate::cluster::{LeaderError, PeerRequest, call_leader, read_index};
 use crate::db::apply::applied::Applied;
 use crate::db::database::Database;
 use crate::db::repair::fence::Fence;
@@ -187,7 +187,7 @@ async fn create_with_deadline(
     let request = PeerRequest::CreateDatabase { name: name.to_owned(), page_size: page_size.get() };
     let left = deadline.saturating_duration_since(Instant::now());
     let index = call_leader(node, request, left).await.map_err(|error| match error {
-        LeaderError::Refused(_) | LeaderError::TooOld(_) => OpenError::Invalid(error.to_string()),
+        LeaderError::Refused(_) => OpenError::Invalid(error.to_string()),
         LeaderError::Unavailable(why) => OpenError::Unavailable(format!("can't create {name}: {why}")),
     })?;
     let applied = timeout_at(deadline, node.wait_dispatched(index)).await;
@@ -215,23 +215,7 @@ pub async fn drop_database(node: &Arc<Node>, id: DbId, timeout: Duration) -> Res
 
 /// Like [`drop_database`], but is refused if the database has content.
 pub async fn drop_if_empty(node: &Arc<Node>, id: DbId, timeout: Duration) -> Result<(), LeaderError> {
-    match request_drop(node, PeerRequest::DropEmptyDatabase { id: id.0 }, timeout).await {
-        Err(LeaderError::TooOld(_)) => {}
-        result => return result,
-    }
-    // A leader of an earlier version can't check. A check after a read barrier misses only concurrent commits.
-    let Some(name) = node.registry().name_of(id) else { return Ok(()) };
-    let unavailable = |error: OpenError| LeaderError::Unavailable(error.to_string());
-    catch_up(node, &name).await.map_err(unavailable)?;
-    let database = open(node, &name, false, None).await.map_err(unavailable)?;
-    let applied = timeout_at(Instant::now() + OPEN_TIMEOUT, database.caught_up()).await;
-    if applied.is_err() || database.unreadable().is_some() {
-        return Err(LeaderError::Unavailable(format!("this node's replica of {name} lags; try again")));
-    }
-    if database.pages() > 1 {
-        return Err(LeaderError::Refused(leases::not_empty(&name)));
-    }
-    drop_database(node, id, timeout).await
+    request_drop(node, PeerRequest::DropEmptyDatabase { id: id.0 }, timeout).await
 }
 
 async fn request_drop(node: &Arc<Node>, request: PeerRequest, timeout: Duration) -> Result<(), LeaderError> {

@@ -33,20 +33,6 @@ pub enum LeaderError {
     /// The leader refused.
     #[error("{0}")]
     Refused(String),
-    /// The leader's version doesn't know the request.
-    #[error(transparent)]
-    TooOld(#[from] UnknownRequest),
-}
-
-/// A request wasn't sent, as its receiver's version doesn't know it.
-#[derive(Debug, thiserror::Error)]
-#[error("{}", RequestError::PeerTooOld)]
-pub struct UnknownRequest;
-
-impl From<UnknownRequest> for PeerResponse {
-    fn from(error: UnknownRequest) -> PeerResponse {
-        PeerResponse::Refused(error.to_string())
-    }
 }
 
 /// Retry state for a request to the leader, until a response is definite or the deadline has passed.
@@ -114,7 +100,7 @@ pub async fn call_leader(
     let mut attempts = Attempts::within(timeout);
     while let Some(left) = attempts.next().await {
         // Box the future: it takes several KiB, which each caller's future would otherwise contain and copy.
-        let response = Box::pin(try_attempt(node, &request, left, ATTEMPT_TIMEOUT)).await?;
+        let response = Box::pin(attempt(node, &request, left, ATTEMPT_TIMEOUT)).await;
         if let Some(result) = attempts.definite_result(response) {
             return result;
         }
@@ -144,20 +130,11 @@ pub(super) async fn attempt(
     local_timeout: Duration,
     remote_timeout: Duration,
 ) -> PeerResponse {
-    try_attempt(node, request, local_timeout, remote_timeout).await.unwrap_or_else(PeerResponse::from)
-}
-
-async fn try_attempt(
-    node: &Arc<Node>,
-    request: &PeerRequest,
-    local_timeout: Duration,
-    remote_timeout: Duration,
-) -> Result<PeerResponse, UnknownRequest> {
     if let Some(why) = node.leadership().removed() {
-        return Ok(PeerResponse::Refused(why));
+        return PeerResponse::Refused(why);
     }
     let status = node.raft_status();
-    Ok(match status.leader {
+    match status.leader {
         Some(leader) if leader == node.id() => {
             let served = timeout(local_timeout, node.serve_locally(request.clone())).await;
             served.unwrap_or_else(|_| PeerResponse::Unavailable("no quorum responded in time".into()))
@@ -167,7 +144,7 @@ async fn try_attempt(
             let replaced = replaced(node.raft().watch(), status.term, leader);
             let response = tokio::select! {
                 biased;
-                response = try_call(node, leader, request, remote_timeout.min(local_timeout)) => response?,
+                response = call(node, leader, request, remote_timeout.min(local_timeout)) => response,
                 // The leader may be dead, and never respond.
                 Ok(_) = replaced, if request.may_be_repeated() => {
                     PeerResponse::Unavailable("the leader changed during the request".into())
@@ -191,25 +168,15 @@ async fn try_attempt(
             }
         }
         None => PeerResponse::NotLeader(None),
-    })
+    }
 }
 
 /// Sends a request to another member, in one attempt.
 pub async fn call(node: &Arc<Node>, id: NodeId, request: &PeerRequest, deadline: Duration) -> PeerResponse {
-    try_call(node, id, request, deadline).await.unwrap_or_else(PeerResponse::from)
-}
-
-/// Like [`call`], but tells an earlier version from a refusal.
-pub(super) async fn try_call(
-    node: &Arc<Node>,
-    id: NodeId,
-    request: &PeerRequest,
-    deadline: Duration,
-) -> Result<PeerResponse, UnknownRequest> {
-    match request.send_by(|message| node.raft().request(id, message, deadline)).await {
-        Ok(bytes) => Ok(PeerResponse::decode(&bytes)),
-        Err(RequestError::PeerTooOld) => Err(UnknownRequest),
-        Err(error) => Ok(PeerResponse::Unavailable(error.to_string())),
+    match node.raft().request(id, request.message(), deadline).await {
+        Ok(bytes) => PeerResponse::decode(&bytes),
+        Err(error @ RequestError::PeerTooOld) => PeerResponse::Refused(error.to_string()),
+        Err(error) => PeerResponse::Unavailable(error.to_string()),
     }
 }
 
@@ -220,7 +187,7 @@ pub(super) async fn call_address(
     request: &PeerRequest,
     deadline: Duration,
 ) -> Result<PeerResponse, RequestError> {
-    let bytes = request.send_by(|message| node.raft().request_addr(address, message, deadline)).await?;
+    let bytes = node.raft().request_addr(address, request.message(), deadline).await?;
     Ok(PeerResponse::decode(&bytes))
 }
 

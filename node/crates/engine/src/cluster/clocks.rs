@@ -130,7 +130,7 @@ fn correction(others: &[Difference], before: Option<i64>, log: Option<i64>) -> O
     }
 }
 
-/// Measures the offset of another node's clock. Earlier versions don't report their time.
+/// Measures the offset of another node's clock.
 async fn difference(node: &Arc<Node>, id: u64, own: SteadyClock) -> Option<Difference> {
     probe(async { time_in(node, call(node, id, &PeerRequest::Hello, PROBE_TIMEOUT).await) }, own).await
 }
@@ -146,7 +146,7 @@ async fn probe(request: impl Future<Output = Option<u64>>, own: SteadyClock) -> 
 /// The time in a response, unless that is from this node.
 fn time_in(node: &Node, response: PeerResponse) -> Option<u64> {
     let PeerResponse::Hello { node_id, time, .. } = response else { return None };
-    time.filter(|_| node_id != node.id())
+    (node_id != node.id()).then_some(time)
 }
 
 /// The offset of a time that has just arrived.

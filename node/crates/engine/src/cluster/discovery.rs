@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quire_node_core::lifecycle::Founder;
 use quire_node_util::lock::lock;
-use quire_raft::{NodeId, Peer, RaftStatus, RequestError};
+use quire_raft::{Incompatible, NodeId, Peer, RaftStatus, RequestError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -72,6 +72,8 @@ pub(super) enum DiscoveryError {
          with an empty --data-dir; `quire backup --all DIR` saves the databases first. To stay, leave --join out"
     )]
     OtherCluster(String),
+    #[error("--join {address}: {why}")]
+    Incompatible { address: String, why: Incompatible },
     #[error("{}", describe_foreign(.0))]
     OtherIncarnation(Vec<NodeId>),
 }
@@ -123,6 +125,10 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
     let (mut founders, mut archives) = (Founders::default(), BTreeSet::from_iter(node.archive().url()));
     let (mut originals, mut has_silent) = (BTreeSet::from_iter(node.config().restore_from.clone()), false);
     while let Some((response, address)) = responses.next().await {
+        // It may have a cluster's data, unlike a node that is merely silent.
+        if let Err(RequestError::Incompatible(why)) = response {
+            return Err(DiscoveryError::Incompatible { address, why });
+        }
         let Ok(PeerResponse::Hello { node_id, initialized, raft_addr, archive, restore_from, busy, .. }) =
             response
         else {
@@ -138,13 +144,8 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
         let founder = match busy {
             _ if node_id == plan.id => continue,
             _ if initialized => Founder::InCluster,
-            None if node_id < plan.id => {
-                founders.problem =
-                    Some(format!("node {node_id} runs an earlier version of Quire: upgrade it"));
-                Founder::Busy
-            }
-            Some(true) => Founder::Busy,
-            _ => Founder::Empty,
+            true => Founder::Busy,
+            false => Founder::Empty,
         };
         archives.extend(archive);
         originals.extend(restore_from);

@@ -104,7 +104,7 @@ pub(super) fn apply_setting(node: &Node, id: NodeId, fitness: Fitness) -> Fitnes
     Fitness { rank: Rank::Excluded, why: "the setting `leader` excludes it".into(), ..fitness }
 }
 
-/// Whether a voter of any version can read the archive; `None` unless its log continues the archive.
+/// Whether a voter can read the archive; `None` unless its log continues the archive.
 pub(super) async fn reads_archive(node: &Arc<Node>, id: NodeId) -> Option<bool> {
     let from = node.archive().status()?.recorded.saturating_add(1);
     if id == node.id() {
@@ -116,24 +116,13 @@ pub(super) async fn reads_archive(node: &Arc<Node>, id: NodeId) -> Option<bool> 
     }
 }
 
-/// Requests another voter's fitness; `None` if it doesn't respond. An earlier version reports only some faults, and gets
-/// the rank `older` if it has none of them.
-pub(crate) async fn of_voter(node: &Arc<Node>, id: NodeId, probe: bool, older: Rank) -> Option<Fitness> {
+/// Requests another voter's fitness; `None` if it doesn't respond.
+pub(crate) async fn of_voter(node: &Arc<Node>, id: NodeId, probe: bool) -> Option<Fitness> {
     let probing = if probe { PROBE_TIMEOUT } else { Duration::ZERO };
     let timeout = REQUEST_TIMEOUT + probing + node.raft().round_trip_allowance(id);
-    let fitness = match call(node, id, &PeerRequest::Fitness { probe }, timeout).await {
-        PeerResponse::Fitness(fitness) => fitness,
-        PeerResponse::Refused(_) => {
-            let ask = async |request| call(node, id, &request, REQUEST_TIMEOUT).await;
-            let (rank, why) = match tokio::join!(ask(PeerRequest::HasRoom), ask(PeerRequest::ExpectTransfer))
-            {
-                (PeerResponse::Unavailable(why), _) => (Rank::DiskFault, why),
-                (_, PeerResponse::Unavailable(why)) => (Rank::Starting, why),
-                _ => (older, "it runs an earlier version".into()),
-            };
-            Fitness { rank, why, is_held_down: false }
-        }
-        _ => return None,
+    let PeerResponse::Fitness(fitness) = call(node, id, &PeerRequest::Fitness { probe }, timeout).await
+    else {
+        return None;
     };
     let is_held_down = fitness.is_held_down || is_held_down(node, id);
     Some(apply_setting(node, id, Fitness { is_held_down, ..fitness }))

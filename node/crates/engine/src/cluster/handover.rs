@@ -22,9 +22,6 @@ use tracing::{info, warn};
 
 /// Timeout for the members to acknowledge the notification.
 const NOTIFY_TIMEOUT: Duration = Duration::from_millis(500);
-/// Members of an earlier version extend only the waits that begin after the notification. Grants continue for this long,
-/// so that their other writers get their turn.
-const NOTICE_PERIOD: Duration = Duration::from_millis(120);
 /// How long writers are delayed while open transactions end.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long a successor may take to acknowledge the entries that the leader has already appended.
@@ -112,13 +109,13 @@ pub(crate) async fn transfer(
         node.archive().wait_recorded(node.dispatched_index(), UPLOAD_TIMEOUT).await;
     }
     announce(node).await;
-    let pause = GrantPause::begin(node).await;
+    let pause = GrantPause::begin(node);
     // A move that only saves round trips isn't worth the risk to an open transaction.
     if !pause.drain().await && matches!(motive, Motive::Writes(_)) {
         return Err(HandoverError::Busy);
     }
     let (fitness, has_log) = tokio::join!(
-        fitness::of_voter(node, to, false, Rank::Fit),
+        fitness::of_voter(node, to, false),
         await_log(node, to, node.raft_status().last_log_index)
     );
     let fitness = fitness.ok_or_else(|| HandoverError::Silent(node.label(to)))?;
@@ -153,10 +150,10 @@ async fn choose(node: &Arc<Node>, own: &mut Fitness, motive: Motive) -> Result<S
     if status.state != ServerState::Leader {
         return Err(not_leader());
     }
-    let (older, named) = match motive {
-        Motive::Operator(to) => (Rank::Fit, to),
-        Motive::Writes(to) => (Rank::ArchiveFault, Some(to)),
-        Motive::Unfit { .. } => (Rank::ArchiveFault, None),
+    let named = match motive {
+        Motive::Operator(to) => to,
+        Motive::Writes(to) => Some(to),
+        Motive::Unfit { .. } => None,
     };
     let mut others: Vec<_> = status.voters.iter().copied().collect();
     others.retain(|&id| id != node.id() && named.is_none_or(|to| to == id) && node.raft().is_responsive(id));
@@ -167,13 +164,8 @@ async fn choose(node: &Arc<Node>, own: &mut Fitness, motive: Motive) -> Result<S
         let at_best = Fitness { rank: Rank::Fit, why: String::new(), is_held_down: false };
         let probe = motive.accepts(rank, id, &fitness::apply_setting(node, id, at_best));
         async move {
-            // An earlier version can't probe, but a gap in the archive would be permanent.
-            let can_archive = rank == Rank::ShortLog && fitness::reads_archive(node, id).await == Some(true);
-            let older = if can_archive { Rank::Fit } else { older };
-            let (fitness, has_log) = tokio::join!(
-                fitness::of_voter(node, id, probe, older),
-                await_log(node, id, status.committed_index)
-            );
+            let (fitness, has_log) =
+                tokio::join!(fitness::of_voter(node, id, probe), await_log(node, id, status.committed_index));
             let fitness = fitness.ok_or_else(|| HandoverError::Silent(node.label(id)))?;
             // A fault that rules the voter out anyway says more than the lag that it causes.
             if motive.accepts(rank, id, &fitness) {
@@ -238,9 +230,8 @@ async fn announce(node: &Arc<Node>) {
 struct GrantPause<'a>(&'a Node);
 
 impl GrantPause<'_> {
-    async fn begin(node: &Node) -> GrantPause<'_> {
+    fn begin(node: &Node) -> GrantPause<'_> {
         node.leadership().expect_leader_change();
-        sleep(NOTICE_PERIOD).await;
         node.leadership().pause_grants(true);
         GrantPause(node)
     }

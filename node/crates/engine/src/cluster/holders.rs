@@ -49,7 +49,7 @@ pub(crate) async fn collect(node: Arc<Node>, term: u64) {
     node.registry().open_databases().iter().for_each(|database| database.poll_writers());
 }
 
-/// The holders on one member; none if it doesn't respond in time, or runs an earlier version.
+/// The holders on one member; none if it doesn't respond in time.
 async fn request(node: &Arc<Node>, member: NodeId, term: u64) -> Vec<(NodeId, LeaseHolder)> {
     let response = if member == node.id() {
         PeerResponse::Holders(list(node, term))

@@ -12,7 +12,7 @@
 //! - The next lease may come with the response to a Propose (`writers/src/prefetch.rs`). If that response is lost, the
 //!   lease ends as if its Release had been lost.
 //! - **Probe** goes the other way: the leader asks the lease holder's node whether the holder is alive
-//!   (`writers/src/liveness.rs`). A node of an earlier version refuses the request, which counts as a failed probe.
+//!   (`writers/src/liveness.rs`).
 //!
 //! No response carries the outcome itself: this node learns it from its own log. So the leader sends each commit
 //! notification immediately to members that request leases (`Raft::notify_eagerly`).
@@ -28,14 +28,14 @@ use crate::db::database::Database;
 use crate::node::Node;
 use crate::runtime::clock;
 use bytes::Bytes;
-pub(crate) use drop::{drop_if_empty, not_empty};
+pub(crate) use drop::drop_if_empty;
 pub use message::is_lease_request;
-use message::{LeaseRequest, LeaseResponse, SHARED_LEASES};
+use message::{LeaseRequest, LeaseResponse};
 pub(crate) use proposal::{ProposalFate, follow_up, propose, propose_link, regains_quorum};
 use quire_node_core::command::DbId;
 use quire_node_core::lease::{ProbeReply, SessionId, Who};
 use quire_node_writers::{LocalRequest, Unsettled};
-use quire_raft::{Message, NodeId, RequestError};
+use quire_raft::NodeId;
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
 pub(crate) use settle::{SettleError, settle};
 use std::sync::Arc;
@@ -55,7 +55,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const ELECTION_PERIOD: Duration = Duration::from_secs(3);
 /// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(25);
-/// The response to a probe of an unknown lease. It is part of the protocol.
+/// The response to a probe of an unknown lease.
 const NO_SUCH_LEASE: &str = "it has no such lease";
 
 /// The response of a node that hasn't opened its databases yet.
@@ -65,7 +65,7 @@ pub fn starting() -> Bytes {
 
 /// The message for the lease request that these bytes encode, if they are valid.
 #[cfg(feature = "test-util")]
-pub fn message_of(bytes: &Bytes) -> Option<Message> {
+pub fn message_of(bytes: &Bytes) -> Option<quire_raft::Message> {
     LeaseRequest::decode(bytes).map(|request| request.message())
 }
 
@@ -229,9 +229,8 @@ pub(crate) async fn probe(
         Ok(Some(LeaseResponse::Probed(reply))) => Ok(reply),
         response => {
             debug!(%database, node = who.node, "the writer's liveness probe failed: {response:?}");
-            // Nodes up to 0.3.0 send and compare only the text.
             let is_denied = matches!(response, Ok(Some(LeaseResponse::Refused(refusal)))
-                if refusal.code == RefusalCode::NotFound || refusal.message == NO_SUCH_LEASE);
+                if refusal.code == RefusalCode::NotFound);
             Err(if is_denied { ProbeFailure::Denied } else { ProbeFailure::NoResponse })
         }
     }
@@ -301,16 +300,7 @@ async fn acquire(
             claim,
         };
         database.write_path(|path| path.record_request(session, ticket));
-        let pending = async {
-            let send = |message| node.raft().request(leader, message, wait + RESPONSE_MARGIN);
-            if shared.is_none() {
-                return send(request.message()).await;
-            }
-            let response = send(Message { since: SHARED_LEASES, ..request.message() }).await;
-            let is_old = matches!(response, Err(RequestError::PeerTooOld));
-            database.write_path(|path| path.set_old_lessor(is_old.then_some(leader)));
-            if is_old { send(request.message()).await } else { response }
-        };
+        let pending = node.raft().request(leader, request.message(), wait + RESPONSE_MARGIN);
         let deposed = async { status.wait_for(|status| status.term > now.term).await.map(drop) };
         let why = tokio::select! {
             biased;

@@ -3,9 +3,9 @@
 
 use super::announce::{self, Explained};
 use super::client::RETRY_DELAY;
+use super::clocks;
 pub use super::discovery::RestoreSources;
 use super::discovery::{self, Founders};
-use super::{clocks, pair};
 use crate::node::{Node, state};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -13,7 +13,6 @@ use quire_node_core::lifecycle::{
     LeaderState, Lifecycle, LifecycleEvent, LifecycleRecord, MemberListing, Observation, Outcome, Phase,
     Refusal, Task,
 };
-use quire_raft::Participation;
 use quire_vfs::fault;
 use std::future::pending;
 use std::sync::Arc;
@@ -265,8 +264,7 @@ impl Driver {
         if now.task().is_none() && !matches!(now.phase(), Phase::Refused(_)) {
             (self.failures, self.announcements, self.detail) = (None, 0, String::new());
         }
-        let min_protocol = if pair::has_witness(&node) { pair::PROTOCOL } else { 0 };
-        node.raft().set_participation(Participation { min_protocol, ..now.participation() });
+        node.raft().set_participation(now.participation());
         node.publish_lifecycle(now, &self.detail);
         Ok(())
     }

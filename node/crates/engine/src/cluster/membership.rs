@@ -5,7 +5,7 @@ mod replacement;
 use super::admission::AdmissionError;
 use super::client::{Attempts, LeaderError, PROBE_TIMEOUT, attempt, call, call_address};
 use super::message::{PeerRequest, PeerResponse, nonce};
-use super::{discovery, fitness, handover, pair, settings, voters};
+use super::{discovery, fitness, handover, pair, voters};
 use crate::node::Node;
 use quire_node_core::command::Command;
 use quire_raft::quorum::is_majority;
@@ -33,12 +33,9 @@ pub(crate) async fn join(
 ) -> Result<(), AdmissionError> {
     let raft = node.raft();
     check_new_member(node, id, &peer).await?;
-    let settings_guard = node.settings().first_entry.read().await;
-    settings::check_joining(node, &peer).await?;
     replacement::remove_predecessor(node, id, &peer, voter).await?;
     pair::prove_peer(node).await?;
     raft.add_learner(id, peer.clone(), node.config().catch_up_timeout).await?;
-    drop(settings_guard);
     if voter && !raft.status().voters.contains(&id) {
         promote(node, id).await?;
     }
@@ -51,7 +48,7 @@ async fn promote(node: &Arc<Node>, id: NodeId) -> Result<(), AdmissionError> {
     pair::prove_learner(node, id).await?;
     let _guard = node.changing_voters.lock().await;
     match call(node, id, &PeerRequest::Hello, PROBE_TIMEOUT).await {
-        PeerResponse::Hello { stopping: None | Some(false), .. } => {
+        PeerResponse::Hello { stopping: false, .. } => {
             voters::update(node, |intended| intended.add(id)).await?;
             pair::prove_peer(node).await?;
             Ok(node.raft().promote(id).await?)

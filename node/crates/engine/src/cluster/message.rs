@@ -1,8 +1,8 @@
-//! Requests between nodes, and their responses, in JSON that older versions can read.
+//! Requests between nodes, and their responses, in JSON.
 //!
-//! A receiver rejects a request with a variant or a field that it doesn't know. So [`PeerRequest::message`] names the
-//! protocol version that a request needs, and a request with a newer field has a [`PeerRequest::fallback`].
-//! `tests/tests/cluster/protocol.rs` checks both against the released programs.
+//! A receiver rejects a request with a variant or a field that it doesn't know. So [`PeerRequest::message`] must give a
+//! request that the previous release lacks the newest of [`quire_raft::PROTOCOLS`]. `tests/tests/cluster/protocol.rs` checks
+//! that against the released program.
 
 use crate::node::names::Profile;
 use crate::node::time_series::Counters;
@@ -13,14 +13,12 @@ use quire_node_apps::record::{AppDeclaration, MoveKind, OwnListeners};
 use quire_node_apps::release::{ReleaseDifference, ReleaseId};
 use quire_node_apps::revert::RevertStep;
 use quire_node_apps::{NodeApps, Placement};
-use quire_node_archive::url::is_encrypted;
 use quire_node_core::leadership::Fitness;
 use quire_node_core::lease::SessionId;
 use quire_node_core::settings::SettingChange;
-use quire_raft::{Message, NodeId, RaftError, RequestError};
+use quire_raft::{Message, NodeId, RaftError};
 use quire_vfs::gate::proto::Refusal;
 use serde::{Deserialize, Serialize};
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 /// A request from one node to another.
@@ -143,16 +141,16 @@ pub enum PeerRequest {
         address: String,
         /// The number of the claim to renew; `None` requests a new claim.
         number: Option<u64>,
-        /// Whether the sender should get a new claim only if no other node wants it. Versions up to 0.3.0 lack this field.
+        /// Whether the sender should get a new claim only if no other node wants it.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_impaired: bool,
-        /// The paths of the command that requests a new claim. Versions up to 0.4.0 lack this field.
+        /// The paths of the command that requests a new claim.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         paths: Option<PathNames>,
-        /// How that command differs from the last start that has passed. Versions up to 0.6.0 lack this field.
+        /// How that command differs from the last start that has passed.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         difference: Option<ReleaseDifference>,
-        /// How many files it would import. Versions up to 0.6.0 lack this field.
+        /// How many files it would import.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         new_files: Option<u32>,
     },
@@ -183,9 +181,9 @@ pub enum PeerRequest {
     Apps,
     /// Appends a change of the cluster's settings. For the leader; returns the entry's index.
     Configure(SettingChange),
-    /// Checks whether a node can read log entries with settings. For any node; returns a dummy index.
+    /// Sent only by 0.7.0, before the first setting and before a join. For any node; returns a dummy index.
     KnowsSettings,
-    /// Checks whether a node keeps the rules of the witness. For any node; returns [`PeerResponse::NotMember`] if it was
+    /// Probes the peer of a pair. For any node; returns [`PeerResponse::NotMember`] if it was
     /// recovered without the sender, and otherwise a dummy index.
     Witness {
         /// The sender's id.
@@ -204,9 +202,7 @@ pub enum PeerRequest {
     },
     /// Requests a node's counters. For any node; returns [`PeerResponse::Counters`].
     Counters,
-    /// Checks whether the disks have free space and aren't stalled. For and from earlier versions; returns a dummy index.
-    HasRoom,
-    /// Announces a leadership transfer. For any node; returns a dummy index if the receiver is fit to lead.
+    /// Announces a leadership transfer. For any node; returns a dummy index.
     ExpectTransfer,
     /// Announces a new leader, which ends all earlier leases. For any node; returns [`PeerResponse::Holders`].
     Holders {
@@ -276,10 +272,10 @@ pub enum AppRequest {
         to: Option<NodeId>,
         /// How long the app may take to become healthy.
         timeout_ms: u64,
-        /// Whether the move goes back if the app responds with errors. A leader of 0.4.0 ignores this key.
+        /// Whether the move goes back if the app responds with errors.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         fails_fast: bool,
-        /// Who asks. A leader up to 0.6.0 ignores this key.
+        /// Who asks.
         #[serde(default, skip_serializing_if = "MoveKind::is_manual")]
         kind: MoveKind,
     },
@@ -330,35 +326,26 @@ pub enum PeerResponse {
         raft_addr: String,
         /// The sender's HTTP address.
         http_addr: String,
-        /// Whether the sender takes part in Raft, so that other nodes can include it when they start a cluster. Earlier
-        /// versions always do, and lack this field.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        admitted: Option<bool>,
-        /// Whether the sender has a log, or may be about to get one. Versions up to 0.2.0 lack this field.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        busy: Option<bool>,
-        /// The sender's clock, in milliseconds since 1970. Earlier versions lack this field.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        time: Option<u64>,
-        /// Whether the sender is about to stop. Earlier versions lack this field.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        stopping: Option<bool>,
-        /// The sender's archive URL, if any. Earlier versions lack this field.
+        /// Whether the sender has a log, or may be about to get one.
+        busy: bool,
+        /// The sender's clock, in milliseconds since 1970.
+        time: u64,
+        /// Whether the sender is about to stop.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        stopping: bool,
+        /// The sender's archive URL, if any.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         archive: Option<String>,
-        /// The sender's `--restore-from`, if any. Versions up to 0.3.0 lack this field.
+        /// The sender's `--restore-from`, if any.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         restore_from: Option<String>,
-        /// The sender's instance, as the archive's manifest names its writer. Versions up to 0.3.0 lack this field.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        instance: Option<String>,
-        /// The sender's name. Earlier versions lack this field.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        name: Option<String>,
-        /// The sender's version and protection. Earlier versions lack this field.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        profile: Option<Box<Profile>>,
-        /// The other members' names, as far as the sender knows them. Versions up to 0.3.0 lack this field.
+        /// The sender's instance, as the archive's manifest names its writer.
+        instance: String,
+        /// The sender's name.
+        name: String,
+        /// The sender's version and protection.
+        profile: Box<Profile>,
+        /// The other members' names, as far as the sender knows them.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         names: Vec<(NodeId, String)>,
     },
@@ -438,85 +425,9 @@ impl PeerRequest {
         !matches!(self, PeerRequest::Remove { .. } | PeerRequest::StepDown { .. })
     }
 
-    /// Sends the newest form of the request that the receiver knows.
-    pub async fn send_by<F>(&self, send: impl Fn(Message) -> F) -> Result<Bytes, RequestError>
-    where
-        F: Future<Output = Result<Bytes, RequestError>>,
-    {
-        let mut request = Cow::Borrowed(self);
-        loop {
-            match send(request.message()).await {
-                Err(error @ RequestError::PeerTooOld) => {
-                    request = Cow::Owned(request.fallback().ok_or(error)?)
-                }
-                response => return response,
-            }
-        }
-    }
-
-    /// The request to send instead, if the receiver is too old for this one.
-    fn fallback(&self) -> Option<PeerRequest> {
-        let mut older = self.clone();
-        match &mut older {
-            PeerRequest::Claim { new_files: new_files @ Some(_), .. } => *new_files = None,
-            PeerRequest::Claim { difference: difference @ Some(_), .. } => *difference = None,
-            PeerRequest::Claim { paths: paths @ Some(_), .. } => *paths = None,
-            PeerRequest::Claim { is_impaired: is_impaired @ true, .. } => *is_impaired = false,
-            _ => return None,
-        }
-        Some(older)
-    }
-
     /// The encoded message.
-    pub(super) fn message(&self) -> Message {
-        let since = match self {
-            PeerRequest::App { request: AppRequest::Output(_) | AppRequest::Passed { .. }, .. }
-            | PeerRequest::Claim { new_files: Some(_), .. }
-            | PeerRequest::Claim { difference: Some(_), .. } => 9,
-            PeerRequest::App { request: AppRequest::Listens(_), .. } | PeerRequest::ArchiveKey => 8,
-            // An earlier leader would store the setting without checking the members' keys.
-            PeerRequest::Configure(change) if change.archive().is_some_and(is_encrypted) => 8,
-            PeerRequest::App { request: AppRequest::Revert(..), .. } => 7,
-            PeerRequest::RepairArchive { .. } | PeerRequest::Witness { .. } => 7,
-            // An earlier leader would store the setting without checking the members' versions.
-            PeerRequest::Configure(change) if change.witness() == Some(true) => 7,
-            PeerRequest::App { request: AppRequest::Started(_), .. }
-            | PeerRequest::Claim { paths: Some(_), .. } => 7,
-            PeerRequest::App { .. }
-            | PeerRequest::Claim { is_impaired: true, .. }
-            | PeerRequest::Apps
-            | PeerRequest::Silence { .. }
-            | PeerRequest::HasMet { .. } => 6,
-            PeerRequest::CheckAddress { .. }
-            | PeerRequest::Counters
-            | PeerRequest::DropEmptyDatabase { .. }
-            | PeerRequest::Holders { .. }
-            | PeerRequest::Fitness { .. } => 5,
-            PeerRequest::KeyGeneration
-            | PeerRequest::RotateKey(_)
-            | PeerRequest::Configure(_)
-            | PeerRequest::KnowsSettings
-            | PeerRequest::ExpectTransfer
-            | PeerRequest::ReadsArchive { .. } => 4,
-            PeerRequest::LendVote { .. } | PeerRequest::AwaitArchive { .. } | PeerRequest::Archive => 3,
-            PeerRequest::MayJoin { .. }
-            | PeerRequest::Claim { .. }
-            | PeerRequest::GiveUp { .. }
-            | PeerRequest::HasRoom
-            | PeerRequest::Report { .. } => 2,
-            PeerRequest::Hello
-            | PeerRequest::Join { .. }
-            | PeerRequest::Announce { .. }
-            | PeerRequest::Remove { .. }
-            | PeerRequest::StepDown { .. }
-            | PeerRequest::CreateDatabase { .. }
-            | PeerRequest::DropDatabase { .. }
-            | PeerRequest::Barrier
-            | PeerRequest::ReadIndex { .. }
-            | PeerRequest::Void { .. }
-            | PeerRequest::Verify { .. } => 1,
-        };
-        Message { since, body: vec![serde_json::to_vec(self).unwrap_or_default().into()] }
+    pub fn message(&self) -> Message {
+        Bytes::from(serde_json::to_vec(self).unwrap_or_default()).into()
     }
 }
 

@@ -63,7 +63,7 @@ pub mod settings;
 pub mod vote_lending;
 pub mod voters;
 
-pub use client::{LeaderError, UnknownRequest};
+pub use client::LeaderError;
 pub use client::{call, call_leader, read_index};
 pub(crate) use message::nonce;
 pub use message::{AppRequest, LeaseHolder, PeerRequest, PeerResponse};

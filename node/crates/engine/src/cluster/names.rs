@@ -1,4 +1,4 @@
-//! Learns the other members' names and profiles by polling them. These are not in the log, so earlier versions need not know them.
+//! Learns the other members' names and profiles by polling them. These are not in the log.
 
 use super::client::call;
 use super::message::{PeerRequest, PeerResponse};
@@ -55,15 +55,13 @@ pub(crate) async fn greet(node: &Arc<Node>, id: NodeId, timeout: Duration) -> Re
             for (other, name) in names.iter().filter(|(other, _)| node.names.get(*other).is_none()) {
                 node.names.set(*other, name);
             }
-            (name, profile.map(|profile| *profile))
+            (name, *profile)
         }
         other => return Err(other.into()),
     };
-    if let Some(name) = name {
-        node.names.set(id, &name);
-    }
-    let previous = lock(&node.names.profiles).insert(id, profile.clone()).flatten();
-    if let Some(profile) = profile.filter(|profile| previous.as_ref() != Some(profile)) {
+    node.names.set(id, &name);
+    let previous = lock(&node.names.profiles).insert(id, profile.clone());
+    if previous.as_ref() != Some(&profile) {
         let (own, other) = (node.own_profile(), node.label(id));
         for (what, flags) in own.lacks(&profile) {
             warn!("this node serves HTTP without {what}, unlike node {other}: restart it with {flags}");

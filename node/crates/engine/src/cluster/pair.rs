@@ -16,8 +16,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The version of the Raft protocol whose leaders close a membership before they change its voters.
-pub(super) const PROTOCOL: u8 = 7;
 /// How long a link must have worked before it is needed for every commit.
 const STABLE_CONTACT: Duration = Duration::from_secs(2);
 

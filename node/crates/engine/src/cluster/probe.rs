@@ -1,7 +1,6 @@
 //! Tests whether full-size packets pass between this node and a member, in both directions.
 //!
-//! The probe is a greeting that is padded with spaces, which JSON allows, so every version responds. Versions after 0.5.0 pad
-//! their response as well.
+//! The probe is a greeting that is padded with spaces, which JSON allows. The response is padded as well.
 
 use super::message::PeerRequest;
 use crate::node::Node;

@@ -21,7 +21,7 @@ pub async fn check(node: &Arc<Node>, id: NodeId, timeout: Duration) -> Result<()
     if has_acknowledged { Ok(()) } else { Err(error) }
 }
 
-/// Like [`check`], with the default timeout.
+/// Like [`check`], with the default timeout. A member that is refused for its version is running, and isn't down.
 pub(crate) async fn is_down(node: &Arc<Node>, id: NodeId) -> bool {
-    check(node, id, PROBE_TIMEOUT).await.is_err()
+    check(node, id, PROBE_TIMEOUT).await.is_err() && !node.raft().is_incompatible(id)
 }

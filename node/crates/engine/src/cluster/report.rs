@@ -1,7 +1,7 @@
 //! Reports the state of a node's databases to the others, so that each of them can describe the cluster to its
 //! HTTP clients: a browser may query only the node that its page came from.
 
-use super::client::{UnknownRequest, try_call};
+use super::client::call;
 use super::message::{PeerRequest, PeerResponse};
 use crate::db::repair::Progress;
 use crate::db::repair::offline::kept::KeptFile;
@@ -28,7 +28,7 @@ use std::time::Duration;
 /// Maximum number of databases that a report lists. Those that need attention come first.
 const MAX_DATABASES: usize = 500;
 
-/// The state of a member. Earlier versions lack some keys.
+/// The state of a member.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[allow(missing_docs, reason = "the undocumented keys are those of `/status`")]
@@ -60,13 +60,13 @@ pub struct MemberReport {
     pub slow_commit_ms: Option<u64>,
     /// How long the latest syncs of its log have taken.
     pub sync_ms: Option<u64>,
-    /// Whether all its recent syncs were slow. Versions up to 0.6.0 don't say.
+    /// Whether all its recent syncs were slow.
     pub has_slow_syncs: bool,
     /// The cluster setting `pipeline`.
     pub pipeline: Option<bool>,
     /// `None` unless the setting `witness` is on.
     pub witness: Option<WitnessStatus>,
-    /// Whether it has read the cluster's manifest, as a new node of a pair must. `None` from versions up to 0.5.0.
+    /// Whether it has read the cluster's manifest, as a new node of a pair must.
     pub has_found_archive: Option<bool>,
     /// Its apps.
     pub apps: Option<NodeApps>,
@@ -78,7 +78,7 @@ pub struct MemberReport {
 }
 
 impl MemberReport {
-    /// The member's faults, whatever its version.
+    /// The member's faults.
     pub fn faults(&self) -> Vec<NodeFault> {
         use FaultCause::*;
         let not_ready = (!self.ready).then(|| "not ready yet".to_owned());
@@ -283,9 +283,6 @@ pub enum ReportError {
     /// The member can't be reached, or has rejected the request, for this reason.
     #[error("{0}")]
     Unavailable(String),
-    /// The first release sends no reports.
-    #[error(transparent)]
-    TooOld(#[from] UnknownRequest),
     /// The member's response is not a report.
     #[error("malformed response from the node: {0:?}")]
     Malformed(Box<PeerResponse>),
@@ -315,7 +312,7 @@ pub async fn fetch(
                 .map_err(|_| ReportError::Unavailable("timed out".into()))?,
         });
     }
-    match try_call(node, id, &PeerRequest::Report { verification: index }, timeout).await? {
+    match call(node, id, &PeerRequest::Report { verification: index }, timeout).await {
         PeerResponse::Report(report) => Ok(report),
         other => Err(other.into()),
     }

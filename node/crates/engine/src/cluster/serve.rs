@@ -67,17 +67,14 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
                 initialized: node.raft().is_initialized(),
                 raft_addr: me.raft_addr.clone(),
                 http_addr: me.http_addr.clone(),
-                admitted: Some(lifecycle.participation().is_open),
-                busy: Some(
-                    lifecycle.as_founder() != Founder::Empty || discovery::surviving_voter(node).is_some(),
-                ),
-                time: Some(clock::unix_millis()),
-                stopping: node.is_stopping().then_some(true),
+                busy: lifecycle.as_founder() != Founder::Empty || discovery::surviving_voter(node).is_some(),
+                time: clock::unix_millis(),
+                stopping: node.is_stopping(),
                 archive: node.archive().url(),
                 restore_from: node.config().restore_from.clone(),
-                instance: Some(node.archive().instance().to_owned()),
-                name: Some(node.config().node_name.clone()),
-                profile: Some(node.own_profile().into()),
+                instance: node.archive().instance().to_owned(),
+                name: node.config().node_name.clone(),
+                profile: node.own_profile().into(),
                 names: node.names.of(|id| members.contains_key(&id)).into_iter().collect(),
             });
         }
@@ -124,22 +121,13 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         PeerRequest::RotateKey(step) => return Ok(rotation::serve(node, step).await),
         PeerRequest::ExpectTransfer => {
             node.leadership().expect_leader_change();
-            // Only leaders of earlier versions read the response.
-            let own = fitness::local(node);
-            return if own.rank == Rank::Fit {
-                Ok(PeerResponse::Index(0))
-            } else {
-                Err(PeerResponse::Unavailable(own.why))
-            };
+            return Ok(PeerResponse::Index(0));
         }
         PeerRequest::Fitness { .. } if quire_vfs::fault::claims_fitness() => {
             return Ok(PeerResponse::Fitness(fitness::with_rank(node, Rank::Fit, "")));
         }
         PeerRequest::Fitness { probe } => {
             return Ok(PeerResponse::Fitness(fitness::as_successor(node, probe).await));
-        }
-        PeerRequest::HasRoom => {
-            return node.disk_fault().map(PeerResponse::Unavailable).map_or(Ok(PeerResponse::Index(0)), Err);
         }
         PeerRequest::Counters => return Ok(PeerResponse::Counters(sampler::counters(node))),
         PeerRequest::Holders { term } => return Ok(PeerResponse::Holders(holders::list(node, term))),

@@ -61,8 +61,7 @@ pub(super) async fn serve(node: &Arc<Node>, id: NodeId) -> Result<(), RaftError>
     // A member that is still catching up counts only from its promotion on. One that has never responded may be such.
     let profiles = lock(&node.names.profiles).clone();
     let is_joining = |id: &&NodeId| {
-        !intended.ids.contains(id)
-            && profiles.get(id).is_none_or(|profile| profile.as_ref().is_some_and(|it| it.wants_vote))
+        !intended.ids.contains(id) && profiles.get(id).is_none_or(|profile| profile.wants_vote)
     };
     let count = intended.count.max(intended.ids.len() + peers.keys().filter(is_joining).count());
     let intended = IntendedVoters { count, ..intended };

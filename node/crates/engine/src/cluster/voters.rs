@@ -20,13 +20,8 @@ pub fn intended(node: &Node) -> IntendedVoters {
     stored.unwrap_or(initial).follow(&status.voters, &status.peers.into_keys().collect())
 }
 
-pub(super) fn stored(node: &Node) -> Option<IntendedVoters> {
+fn stored(node: &Node) -> Option<IntendedVoters> {
     serde_json::from_str(node.settings().cluster().borrow().values.get(VOTERS)?.as_ref()?).ok()
-}
-
-/// Whether all members can read settings.
-fn can_store(node: &Node) -> bool {
-    node.settings().cluster().borrow().index > 0
 }
 
 /// On the leader: applies `change` to the current number, and stores the result. The caller holds
@@ -39,7 +34,7 @@ pub(super) async fn update(
     node.wait_dispatched(node.raft().read_barrier(ATTEMPT_TIMEOUT).await?).await;
     let mut next = intended(node);
     change(&mut next);
-    if can_store(node) && stored(node).as_ref() != Some(&next) {
+    if stored(node).as_ref() != Some(&next) {
         let change = SettingChange::Set { key: VOTERS.into(), value: serde_json::to_string(&next).ok() };
         let proposed = node.raft().propose(Command::Configure(change).encode()).await;
         node.wait_dispatched(proposed?.index).await;
@@ -52,9 +47,6 @@ pub(super) async fn update(
 pub(super) async fn set(node: &Node, value: Option<&str>) -> Result<u64, RaftError> {
     let _guard = node.changing_voters.lock().await;
     node.raft().confirm_member(node.id()).await?;
-    if !can_store(node) {
-        return Err(RaftError::Refused("this setting needs all members to be upgraded and running".into()));
-    }
     let voters = node.raft_status().voters;
     let count = value.map_or(Ok(voters.len()), str::parse).ok().filter(|count| *count >= voters.len());
     let Some(count) = count else {

@@ -17,7 +17,6 @@ use quire_raft::{Commands, NodeId};
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::Refusal;
 use std::fmt::Debug;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::task::Poll;
 use std::time::{Duration, Instant};
@@ -63,8 +62,6 @@ pub struct Context {
     pub(crate) settings: Settings,
     /// The timeouts from `settings`, unless a cluster setting has overridden them.
     pub(crate) lease_timeouts: Mutex<LeaseTimeouts>,
-    /// Whether all members can read chained entries.
-    pub(crate) may_chain: AtomicBool,
     /// Counts the fences and repairs of each database.
     pub repair_stats: Repairs,
     /// Entries that wait for workers.
@@ -148,7 +145,6 @@ impl Context {
             changed,
             settings,
             lease_timeouts: Mutex::new(settings.lease_timeout),
-            may_chain: AtomicBool::new(false),
             backlog: Backlog::default(),
             commands: OnceLock::new(),
             boot: OnceLock::new(),
@@ -284,10 +280,6 @@ impl ClusterView for Context {
 
     fn commit_timeout(&self) -> Duration {
         self.settings.commit_timeout
-    }
-
-    fn may_chain(&self) -> bool {
-        self.may_chain.load(Ordering::Relaxed)
     }
 
     fn expects_leader_change(&self) -> bool {

@@ -57,9 +57,6 @@ impl Session {
                 return Ok(Response::Refused(refusal));
             }
         };
-        if overlap == Overlap::Always {
-            self.node.settings().request_chained_entries();
-        }
         let retried = self.pipelined.refused.take().filter(|(_, last)| clock::since(*last) < RETRY_WINDOW);
         let request = TurnRequest {
             session: self.id,

@@ -89,8 +89,7 @@ fn view(node: &Node, status: &RaftStatus) -> ReplicationView {
 /// leadership would only end the claims of apps that can still read.
 pub(super) async fn can_others_vote(node: &Arc<Node>) -> bool {
     let mut view = view(node, &node.raft_status());
-    let reports =
-        view.responsive.keys().map(async |id| (*id, fitness::of_voter(node, *id, false, Rank::Fit).await));
+    let reports = view.responsive.keys().map(async |id| (*id, fitness::of_voter(node, *id, false).await));
     for (id, fitness) in join_all(reports).await {
         if fitness.is_some_and(|fitness| fitness.rank == Rank::DiskFault) {
             view.responsive.remove(&id);

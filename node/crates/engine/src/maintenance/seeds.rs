@@ -2,12 +2,12 @@
 //!
 //! In earlier versions, a replica could miss a commit unnoticed. The next commit under another node's lease
 //! reveals such a replica. But that commit may never come: the database may be idle, or this node may lead. So the node
-//! polls all members for the state of their replicas, which every version reports at the start of a transfer. The state
+//! polls all members for the state of their replicas, which they report at the start of a transfer. The state
 //! with the most votes wins; a tie goes to the later state, as a stale replica lacks a commit. A decision needs votes
 //! from a majority of the voters, so that one stale replica never decides.
 //!
-//! A leader of an earlier version doesn't notice that it is outvoted, and its next commits would overrule all other
-//! replicas. Such a leader is therefore asked to step down first.
+//! A leader may not have noticed yet that it is outvoted, and its next commits would overrule all other replicas. It is
+//! therefore asked to step down first.
 
 use crate::cluster::{self, PeerRequest};
 use crate::node::Node;

@@ -47,9 +47,6 @@ use tracing::{error, info, warn};
 /// How long a manifest write waits for the log to flush the entries that the manifest depends on.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The first version of the protocol between nodes whose snapshots have heads.
-const PROTOCOL_WITH_HEADS: u8 = 4;
-
 /// The state machine can't be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum MachineError {
@@ -399,14 +396,6 @@ impl StateMachine for Machine {
     fn snapshot(&self) -> io::Result<(AppliedState, Bytes)> {
         let state = lock(&self.state);
         Ok((state.manifest.applied(), state.manifest.encode().into()))
-    }
-
-    fn snapshot_for(&self, snapshot: Bytes, protocol: u8) -> io::Result<Bytes> {
-        if protocol >= PROTOCOL_WITH_HEADS {
-            return Ok(snapshot);
-        }
-        let manifest = Manifest::decode(&snapshot).map_err(io::Error::other)?;
-        Ok(Manifest { heads: None, ..manifest }.encode().into())
     }
 
     fn page_layout(&self, command: &Bytes) -> Option<PageLayout> {

@@ -17,8 +17,8 @@
 //! Entries after that position are read again from the log at the next start.
 //!
 //! Version 4 has no settings, and is written while the cluster has none. Version 3 has no heads either, and at least
-//! one removed member. Version 2 has none of these fields. Versions 2 and 3 are still written for snapshots that go to
-//! nodes of earlier versions.
+//! one removed member. Version 2 has none of these fields. Until a node that has read version 2 or 3
+//! stores its manifest again, its snapshots have that version too.
 
 use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_core::head_table::HeadTable;

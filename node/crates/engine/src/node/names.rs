@@ -65,13 +65,9 @@ impl Node {
         }
     }
 
-    /// A member's last known profile. Earlier versions have none.
+    /// A member's last known profile.
     pub fn profile(&self, id: NodeId) -> Option<Profile> {
-        if id == self.id() {
-            Some(self.own_profile())
-        } else {
-            lock(&self.names.profiles).get(&id).cloned()?
-        }
+        if id == self.id() { Some(self.own_profile()) } else { lock(&self.names.profiles).get(&id).cloned() }
     }
 
     /// What messages call a member: its name, unless that is unknown, shared or only `node-ID`, or else its id.
@@ -90,8 +86,8 @@ pub struct MemberNames {
     others: Mutex<BTreeMap<NodeId, String>>,
     /// What the cache file held when this node started.
     pub(crate) loaded: BTreeMap<NodeId, String>,
-    /// The profiles of the nodes that have responded since this one started; `None` for an earlier version.
-    pub(crate) profiles: Mutex<BTreeMap<NodeId, Option<Profile>>>,
+    /// The profiles of the nodes that have responded since this one started.
+    pub(crate) profiles: Mutex<BTreeMap<NodeId, Profile>>,
     /// The members that didn't respond to their last poll.
     pub(crate) unreachable: Mutex<BTreeSet<NodeId>>,
 }

@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use tokio::sync::{Notify, RwLock, watch};
+use tokio::sync::{Notify, watch};
 use tracing::warn;
 
 /// The cluster-wide settings, combined with this node's flags.
@@ -42,11 +42,6 @@ pub struct NodeSettings {
     pub(crate) archive_at_start: Option<String>,
     cluster: watch::Receiver<ClusterSettings>,
     effective: watch::Sender<SharedSettings>,
-    /// Read-locked while a node joins, and write-locked while the first entry with settings is proposed. So no node of
-    /// an earlier version, which can't read such entries, joins between the check of the members and that entry.
-    pub(crate) first_entry: RwLock<()>,
-    /// Whether a local app has enabled pipelining on its own connection.
-    pub(crate) wants_chained_entries: watch::Sender<bool>,
 }
 
 fn read(path: &Path) -> io::Result<SettingValues> {
@@ -73,7 +68,6 @@ impl NodeSettings {
         let before = stored.as_ref().unwrap_or(&flags);
         let mut changed = flags.clone();
         changed.retain(|key, value| before.get(key) != Some(value));
-        let (effective, first_entry, wants_chained_entries) = Default::default();
         let archive_at_start = cluster.borrow().archive_url().map(str::to_owned);
         let settings = NodeSettings {
             path,
@@ -84,9 +78,7 @@ impl NodeSettings {
             decided: Notify::new(),
             archive_at_start,
             cluster,
-            effective,
-            first_entry,
-            wants_chained_entries,
+            effective: watch::Sender::default(),
         };
         settings.refresh();
         settings
@@ -158,12 +150,6 @@ impl NodeSettings {
         self.decided.notify_waiters();
     }
 
-    /// Requests a settings entry, if the log has none. Such an entry proves that all members can read chained entries,
-    /// too.
-    pub(crate) fn request_chained_entries(&self) {
-        self.wants_chained_entries.send_if_modified(|wants| !std::mem::replace(wants, true));
-    }
-
     /// The next flag that must be proposed to the log. A refused flag doesn't hold up other changed ones.
     pub(crate) fn next_change(&self) -> Option<SettingChange> {
         let changed = self.undecided().pop_first().or_else(|| lock(&self.changed).clone().pop_first());
@@ -171,11 +157,8 @@ impl NodeSettings {
             return Some(SettingChange::Set { key, value: Some(value) });
         }
         let cluster = self.cluster.borrow();
-        if let Some((key, value)) = self.flags.iter().find(|(key, _)| !cluster.values.contains_key(*key)) {
-            return Some(SettingChange::Default { key: key.clone(), value: value.clone() });
-        }
-        let is_due = cluster.index == 0 && *self.wants_chained_entries.borrow();
-        is_due.then(|| SettingChange::Default { key: "pipeline".into(), value: "off".into() })
+        let (key, value) = self.flags.iter().find(|(key, _)| !cluster.values.contains_key(*key))?;
+        Some(SettingChange::Default { key: key.clone(), value: value.clone() })
     }
 
     /// Records that this node has applied a change from `next_change`.

@@ -32,7 +32,7 @@ pub struct Counters {
     pub(crate) leads: Option<u64>,
     pub(crate) lag_ms: Vec<(NodeId, u64)>,
     pub(crate) archive_lag_ms: Option<u64>,
-    /// Those of all its apps; `None` if none has had `--listen`. Nodes up to 0.6.0 don't send this key, and ignore it.
+    /// Those of all its apps; `None` if none has had `--listen`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) responses: Option<Box<ResponseCounts>>,
 }

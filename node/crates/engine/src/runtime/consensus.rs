@@ -91,6 +91,7 @@ raft_interface! {
         fn announced_commit(&self) -> u64;
         fn leader_commit(&self) -> u64;
         fn notify_eagerly(&self, member: NodeId);
+        fn is_incompatible(&self, member: NodeId) -> bool;
         fn is_responsive(&self, member: NodeId) -> bool;
         fn deliveries(&self, member: NodeId) -> u64;
         fn is_presumed_up(&self, member: NodeId) -> bool;

@@ -89,6 +89,10 @@ impl RaftLeadership for RaftHandle {
 
     fn notify_eagerly(&self, _: NodeId) {}
 
+    fn is_incompatible(&self, _: NodeId) -> bool {
+        false
+    }
+
     fn is_responsive(&self, member: NodeId) -> bool {
         self.world.live(member).is_some() && !self.world.is_cut(member, self.id)
     }

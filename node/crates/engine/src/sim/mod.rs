@@ -520,7 +520,6 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
         options.broken.is_empty() && !seed.is_multiple_of(2) || options.broken == [Rule::FeedWatermark];
     let profile = Profile {
         has_defaults: rng.chance(500),
-        has_old_member: rng.chance(200),
         has_wrong_holders: !has_only_failovers && seed % 7 < 2,
         has_only_failovers,
         has_feeds,

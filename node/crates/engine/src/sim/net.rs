@@ -4,7 +4,6 @@
 use super::raft::{Entry, Message, Output, Role};
 use super::world::{Inner, World, note};
 use super::{check, failover, witness};
-use crate::cluster::leases::message::{LeaseResponse, decode_error};
 use crate::cluster::{PeerRequest, PeerResponse, leases, serve};
 use crate::runtime::clock;
 use bytes::Bytes;
@@ -388,22 +387,14 @@ impl World {
         let Some(live) = self.live(to) else { return };
         let (served, serving) = oneshot::channel();
         let node = live.node.clone();
-        // Node 1 emulates a version without prefetched leases or liveness probes.
-        let is_unknown =
-            to == 1 && !self.profile.has_only_failovers && matches!(request.first(), Some(6 | 7));
-        let lacks_settings = to == 3 && self.profile.has_old_member;
         let world = self.clone();
         live.node.spawn(async move {
-            let response = match is_unknown {
-                true => LeaseResponse::refused(decode_error(&request)).encode(),
-                false if leases::is_lease_request(&request) => leases::serve(&node, from, request).await,
+            let response = match leases::is_lease_request(&request) {
+                true => leases::serve(&node, from, request).await,
                 false => match serde_json::from_slice(&request).expect("a request") {
-                    PeerRequest::KnowsSettings | PeerRequest::Fitness { .. } if lacks_settings => {
-                        PeerResponse::Refused("unknown request".into())
-                    }
                     request @ PeerRequest::Holders { .. } if world.profile.has_wrong_holders => {
                         match world.rng(|rng| rng.chance(300)) {
-                            true => PeerResponse::Refused("unknown request".into()),
+                            true => PeerResponse::Unavailable("no response".into()),
                             false => {
                                 failover::falsify(&world, &node, serve::handle(&node, from, request).await)
                             }

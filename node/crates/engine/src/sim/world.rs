@@ -154,9 +154,7 @@ pub(crate) struct Profile {
     /// Whether nodes have the default settings for maintenance. Otherwise their sizes and intervals are so small that a
     /// run reaches them many times.
     pub(crate) has_defaults: bool,
-    /// Node 3 can't read cluster settings, like an earlier version. So no leader writes chained entries.
-    pub(crate) has_old_member: bool,
-    /// Members list their lease holders wrongly, or not at all, like an earlier version.
+    /// Members list their lease holders wrongly, or not at all.
     pub(crate) has_wrong_holders: bool,
     /// Each fault is healed before the next one, and all nodes must then be able to write.
     pub(crate) heals_each_fault: bool,

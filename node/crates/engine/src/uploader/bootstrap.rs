@@ -325,7 +325,7 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
     }
 
     source.check_peers().await?;
-    let own = || ArchiveWriter { voters, voter_ids: [node.id()].into(), ..writer(node) };
+    let own = || ArchiveWriter { voters, ..writer(node) };
     let (takeover, is_complete, _heartbeats) = if is_handover {
         let acquired = successor::acquire(node, (&archive, url), &old, takeovers.generation(), last);
         let Handover { takeover, is_complete, heartbeats } = Box::pin(acquired).await?;
@@ -349,9 +349,9 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
     epochs.retain(|epoch| epoch.first < next_span);
     epochs.push(Epoch { id, branch: old.index, first });
     // Keep the old cluster's voters, as that cluster may still return until the restore is complete.
-    let ArchiveWriter { voters: old_voters, voter_ids, .. } = old.writer.clone().unwrap_or_else(own);
+    let ArchiveWriter { voters: old_voters, .. } = old.writer.clone().unwrap_or_else(own);
     let mut manifest = ArchiveManifest { overwritten_at: None, ..old.clone() };
-    manifest.claim(epochs.clone(), ArchiveWriter { voters: old_voters, voter_ids, ..own() });
+    manifest.claim(epochs.clone(), ArchiveWriter { voters: old_voters, ..own() });
     match &stored_manifest {
         Some(stored_manifest) => archive.replace_manifest(stored_manifest, &manifest).await?,
         None => archive.create_manifest(&manifest).await?,

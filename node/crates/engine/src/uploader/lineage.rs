@@ -40,13 +40,11 @@ const NEW_ARCHIVE_ADVICE: &str =
 
 /// Describes this process as the archive's writer.
 pub(super) fn writer(node: &Node) -> ArchiveWriter {
-    let intended = voters::intended(node);
     ArchiveWriter {
         node: node.id(),
         host: std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned(),
         instance: node.archive().instance().to_owned(),
-        voters: intended.count,
-        voter_ids: intended.ids,
+        voters: voters::intended(node).count,
         time: now(),
         stopped: node.archive().shutdown_phase() == ShutdownPhase::FinalUpload,
         ephemeral: node.config().ephemeral,
@@ -136,7 +134,7 @@ async fn may_be_copy(node: &Arc<Node>, manifest: &ArchiveManifest) -> bool {
     {
         return false;
     }
-    // This node may have restarted since. A member of an earlier version knows no such request, but responds to a greeting.
+    // This node may have restarted since.
     let request = PeerRequest::HasMet { writer: other.node, instance: other.instance.clone() };
     let ask = async |id| {
         let _ = names::greet(node, id, HELLO_TIMEOUT).await;

@@ -283,7 +283,7 @@ pub async fn await_archived(node: &Arc<Node>, index: u64, deadline: Instant) -> 
     let confirmed_by_leader = async {
         match call_leader(node, PeerRequest::AwaitArchive { index }, max_wait).await {
             Ok(_) => true,
-            // Earlier versions don't know this request, but upload continuously, so just wait for the archive.
+            // The leader uploads without the request too, only later.
             Err(_) => std::future::pending().await,
         }
     };

@@ -68,7 +68,7 @@ async fn has_successor(node: &Arc<Node>) -> bool {
 
 async fn keeps_running(node: &Arc<Node>, id: NodeId) -> bool {
     let response = cluster::call(node, id, &PeerRequest::Hello, PEER_TIMEOUT).await;
-    matches!(response, PeerResponse::Hello { stopping, .. } if stopping != Some(true))
+    matches!(response, PeerResponse::Hello { stopping: false, .. })
 }
 
 impl LastNode<'_> {

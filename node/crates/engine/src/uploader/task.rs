@@ -238,7 +238,7 @@ async fn read_manifest(node: &Node, archive: &Archive) -> Result<(), ArchiveErro
     Ok(())
 }
 
-/// The leader's report on its uploads, if it responds. Earlier versions refuse the request.
+/// The leader's report on its uploads, if it responds.
 async fn leader_report(node: &Arc<Node>) -> Option<(NodeId, LeaderReport)> {
     let leader = node.raft_status().leader.filter(|leader| *leader != node.id())?;
     match cluster::call(node, leader, &PeerRequest::Archive, MANIFEST_INTERVAL).await {

@@ -74,7 +74,8 @@ pub(super) async fn run(node: &Node, state: &PairState) {
     loop {
         let status = node.raft_status();
         let length = std::mem::replace(&mut last_tick, Instant::now()).elapsed().min(2 * TICK);
-        let has_lost_peer = match pair::peer_of(&status) {
+        // A peer that is refused for its version is running, and keeps its vote.
+        let has_lost_peer = match pair::peer_of(&status).filter(|peer| !node.raft().is_incompatible(*peer)) {
             Some(peer) => timer.tick(length, observe_peer(node, &status, peer)),
             None => {
                 timer = PeerTimer::default();

@@ -106,7 +106,6 @@ pub(super) async fn drop(State(api): ApiState, params: Params) -> HttpResult {
     if params.flag("ifempty") {
         catalog::drop_if_empty(&api.node, id, DROP_TIMEOUT).await.map_err(|error| match error {
             LeaderError::Refused(why) => Refused(StatusCode::CONFLICT, why),
-            LeaderError::TooOld(why) => Refused(StatusCode::CONFLICT, why.to_string()),
             LeaderError::Unavailable(_) => error.into(),
         })?;
     } else {

@@ -68,7 +68,6 @@ impl From<LeaderError> for Refused {
     fn from(error: LeaderError) -> Refused {
         match error {
             LeaderError::Refused(why) => why.into(),
-            LeaderError::TooOld(why) => why.to_string().into(),
             LeaderError::Unavailable(why) => Refused::unavailable(why),
         }
     }

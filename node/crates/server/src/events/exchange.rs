@@ -12,8 +12,6 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 const REQUEST: u8 = 0x13;
-/// The protocol version that introduced the request.
-const SINCE: u8 = 7;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most events in one message.
 const MAX_DELTA_EVENTS: usize = 200;
@@ -50,7 +48,7 @@ pub(super) async fn with(node: &Node, events: &EventStore, member: NodeId) -> Op
     let mut delta = events.read(|log| Delta::new(log, log.seen()));
     loop {
         let body = [&[REQUEST][..], &serde_json::to_vec(&delta).ok()?].concat();
-        let message = Message { since: SINCE, body: vec![body.into()] };
+        let message = Message::from(Bytes::from(body));
         let timeout = REQUEST_TIMEOUT + node.raft().round_trip_allowance(member);
         let response = node.raft().request(member, message, timeout).await.ok()?;
         let Delta { seen, events: new } = serde_json::from_slice(&response).ok()?;

@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! client → member
-//!   request  0  u8 6, u8 version 1, u8 the newest version of records that the client reads (0 means 1), 5 × 0
+//!   request  0  u8 6, u8 version 1, u8 2: the version of the records, 5 × 0
 //!            8  u64 database id; u64 × 2: changes after this entry, up to this one
 //!           32  u64 × 2: file and offset where the last chunk ended, as the member reported; at first 0
 //!           48  optionally a JSON array of tables: other tables' records may come without their events
@@ -17,9 +17,6 @@
 //!            8  u64 × 2: file and offset
 //!   refused  u8 5, UTF-8 text
 //! ```
-//!
-//! Versions without a feed also respond with `refused`, as they parse the request as one for a state transfer
-//! ([`quire_node_engine::transfer`]).
 
 use super::error::TailError;
 use super::memory::MAX_BYTES_PER_RECORD_BYTE;
@@ -107,8 +104,6 @@ struct FetchRequest {
     after: u64,
     upto: u64,
     bookmark: Bookmark,
-    /// The newest record format version that the client can read.
-    records: u8,
     /// The tables that the reader has selected; empty for all.
     tables: Vec<String>,
 }
@@ -150,7 +145,7 @@ fn read_u64(frame: &[u8], at: usize) -> Option<u64> {
 impl FetchRequest {
     fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(REQUEST_BYTES);
-        out.put_slice(&[REQUEST, VERSION, self.records, 0, 0, 0, 0, 0]);
+        out.put_slice(&[REQUEST, VERSION, RECORDS_VERSION, 0, 0, 0, 0, 0]);
         let Bookmark { file, offset } = self.bookmark;
         [self.database.0, self.after, self.upto, file, offset]
             .iter()
@@ -162,7 +157,7 @@ impl FetchRequest {
     }
 
     fn decode(frame: &[u8]) -> Option<FetchRequest> {
-        let [REQUEST, VERSION, records, ..] = *frame else { return None };
+        let [REQUEST, VERSION, RECORDS_VERSION, ..] = *frame else { return None };
         let bookmark = Bookmark { file: read_u64(frame, 32)?, offset: read_u64(frame, 40)? };
         let tables = match frame.get(REQUEST_BYTES..)? {
             [] => Vec::new(),
@@ -173,7 +168,6 @@ impl FetchRequest {
             after: read_u64(frame, 16)?,
             upto: read_u64(frame, 24)?,
             bookmark,
-            records,
             tables,
         })
     }
@@ -215,14 +209,8 @@ impl PeerFeed {
         (after, upto): (u64, u64),
         tables: &[String],
     ) -> Result<Option<PeerFeed>, Exhausted> {
-        let request = FetchRequest {
-            database,
-            after,
-            upto,
-            bookmark: Bookmark::default(),
-            records: RECORDS_VERSION,
-            tables: tables.to_vec(),
-        };
+        let request =
+            FetchRequest { database, after, upto, bookmark: Bookmark::default(), tables: tables.to_vec() };
         let others = node.raft_status().peers.into_keys().filter(|id| *id != node.id());
         let lacks_memory = &AtomicBool::new(false);
         let requests: Vec<_> = others
@@ -351,8 +339,6 @@ fn read_chunk(tail: &mut Tail, request: FetchRequest) -> io::Result<Chunk> {
     while records.len() < CHUNK_BYTES {
         match tail.step(|_| true, |record| filter.skips(record))? {
             TailItem::Record(record) if record.index <= request.upto => {
-                let record =
-                    if request.records < RECORDS_VERSION { record.into_version_1()? } else { record };
                 record.encode(&mut records)?;
             }
             TailItem::Record(_) | TailItem::Wait => return Ok(chunk(records, None)),
@@ -371,14 +357,12 @@ mod tests {
     #[test]
     fn a_request_round_trips() {
         let bookmark = Bookmark { file: 4, offset: 5 };
-        let request =
-            FetchRequest { database: DbId(1), after: 2, upto: 3, bookmark, records: 2, tables: Vec::new() };
+        let request = FetchRequest { database: DbId(1), after: 2, upto: 3, bookmark, tables: Vec::new() };
         let bytes = request.encode();
-        assert_eq!(bytes, [0x02_01_06, 1, 2, 3, 4, 5].map(u64::to_le_bytes).concat(), "as released");
+        assert_eq!(bytes, [0x02_01_06, 1, 2, 3, 4, 5].map(u64::to_le_bytes).concat());
         assert!(is_request(&bytes));
         assert_eq!(FetchRequest::decode(&bytes), Some(request.clone()));
         let filtered = FetchRequest { tables: vec!["a,\"b".into()], ..request };
-        assert!(filtered.encode().starts_with(&bytes), "released versions ignore the rest");
         assert_eq!(FetchRequest::decode(&filtered.encode()), Some(filtered));
         assert!((0..bytes.len()).all(|end| FetchRequest::decode(&bytes[..end]).is_none()));
     }

@@ -88,14 +88,3 @@ fn old_name(record: &FeedRecord) -> Option<String> {
     // A name that contains quotes isn't parsed as one word, so its old name is unknown.
     Some(name).filter(|_| !record.table.contains(['"', '\'', '`']))
 }
-
-impl FeedRecord {
-    /// Converts the record for a node that reads only version 1.
-    pub(super) fn into_version_1(self) -> io::Result<FeedRecord> {
-        let events = match self.kind {
-            RecordKind::View | RecordKind::Truncated => Vec::new(),
-            _ => ValueFormat::default().render(&self.events)?.into_owned(),
-        };
-        Ok(FeedRecord { kind: RecordKind::Version1, other: String::new(), events, ..self })
-    }
-}

@@ -273,8 +273,13 @@ fn records_of_version_1_are_served_only_where_they_suffice() {
     followed.run("CREATE TABLE new(v)");
     followed.db.execute_batch("INSERT INTO new VALUES (x'00'); ALTER TABLE new RENAME TO a").unwrap();
     let records = followed.check();
-    let old: Vec<_> = records.iter().map(|record| record.clone().into_version_1().unwrap()).collect();
-    assert!(old.iter().all(|record| record.kind == RecordKind::Version1));
+    let as_version_1 = |record: &FeedRecord| FeedRecord {
+        kind: RecordKind::Version1,
+        other: String::new(),
+        events: ValueFormat::default().render(&record.events).unwrap().into_owned(),
+        ..record.clone()
+    };
+    let old: Vec<_> = records.iter().map(as_version_1).collect();
     let plain = FeedFilter::default();
     assert_eq!(select(&old, &plain).unwrap(), select(&records, &plain).unwrap());
     assert!(matches!(select(&old, &filter(&[], EXACT)), Err(SelectError::Untyped(1))));

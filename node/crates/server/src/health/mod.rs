@@ -27,8 +27,8 @@ use quire_node_engine::cluster::report::MemberReport;
 use quire_node_engine::node::archived::{ROTATE_KEY, describe_kept_key};
 use quire_node_engine::node::names::Profile;
 use quire_node_util::text::abridge;
-use quire_raft::NodeId;
 use quire_raft::quorum::spare_votes;
+use quire_raft::{NodeId, OLDEST_RELEASE};
 use responses::{Member, MemberList, VoterChange, label_of};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -36,6 +36,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// An entry that isn't committed, or hasn't reached a member, after this long counts as stalled.
 const STALL_MS: u64 = 5000;
+const UPGRADE_ALL: &str = "Stop all nodes, upgrade them, and start them again; see `quire manual upgrade`";
 /// How much of a finding precedes the state of writes in the summary.
 const MAX_SUMMARY_BYTES: usize = 160;
 
@@ -86,7 +87,7 @@ pub struct Finding {
     pub level: Severity,
     /// The part of the system that it is about.
     pub kind: FaultKind,
-    /// What is wrong. Versions up to 0.4.0 send neither this nor `database` and `app`.
+    /// What is wrong.
     #[serde(default)]
     pub cause: FaultCause,
     /// The id of the member that it is about.
@@ -179,6 +180,7 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus], jobs: &[JobS
         Some(of_pair) => [Some(of_pair), down.map(|down| Finding { advice: None, ..down })],
         None => [down, missing_voters(view, members)],
     };
+    findings.extend(incompatible(members));
     findings.extend(absent.into_iter().flatten());
     members
         .iter()
@@ -214,7 +216,7 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus], jobs: &[JobS
             (spare + usize::from(has_witness)).saturating_sub(cut_links).min(spare_replicas(members))
         })
         .filter(|_| !is_stalled);
-    let is_leader_impaired = members.iter().any(|member| member.leader && report_error(member).is_some())
+    let is_leader_impaired = members.iter().any(|member| member.leader && member.details_error.is_some())
         || leader.is_some_and(|report| has_disk_fault(report) || fenced(report).next().is_some());
     let is_fenced_everywhere = |name: &&str| reports(members).all(|(_, it)| fenced(it).any(|db| db == *name));
     let unwritable = leader.and_then(|report| fenced(report).find(is_fenced_everywhere));
@@ -261,11 +263,6 @@ fn fenced(report: &MemberReport) -> impl Iterator<Item = &str> {
     report.databases.iter().filter(|db| db.fenced.is_some()).map(|db| db.name.as_str())
 }
 
-/// Why a reachable member has sent no report. The first release sends none, and must not stop a rolling upgrade.
-fn report_error(member: &Member) -> Option<&str> {
-    member.details_error.as_deref().filter(|_| !member.is_too_old_to_report)
-}
-
 fn labels<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
     members.into_iter().map(Member::label).collect::<Vec<_>>().join(", ")
 }
@@ -310,6 +307,9 @@ fn quorum(view: &RaftView, members: &[Member]) -> Option<Finding> {
         );
     }
     let voters = || members.iter().filter(|member| member.voter);
+    if voters().any(|member| member.is_incompatible) {
+        return Some(down("no quorum: the voters run incompatible versions of Quire").advise(UPGRADE_ALL));
+    }
     let (all, up) = (voters().count(), voters().filter(|member| member.reachable).count());
     Some(down(&format!("no quorum: this node reaches {up} of {all} voters")).advise(&format!(
         "Start {}, or repair the network (UDP): they may be running without this node. Only if their disks are lost \
@@ -319,13 +319,21 @@ fn quorum(view: &RaftView, members: &[Member]) -> Option<Finding> {
 }
 
 fn unreachable(view: &RaftView, members: &[Member]) -> Option<Finding> {
-    let down: Vec<_> = members.iter().filter(|member| !member.reachable).collect();
+    let down: Vec<_> = members.iter().filter(|member| !member.reachable && !member.is_incompatible).collect();
     let (verb, them) = if down.len() == 1 { ("is", "it") } else { ("are", "them") };
     let message = format!("{} of {} nodes {verb} down ({})", down.len(), members.len(), labels(down.clone()));
     let finding = Finding::new(FaultCause::MembersDown, &message);
     // A replacement can't join without a quorum.
     let action = if view.is_confirmed { "Start or replace" } else { "Start" };
     (!down.is_empty()).then(|| finding.advise(&format!("{action} {them}, or check the network (UDP)")))
+}
+
+fn incompatible(members: &[Member]) -> impl Iterator<Item = Finding> {
+    let what = format!(
+        "its version of Quire is incompatible with this node's, which works with {OLDEST_RELEASE} and later"
+    );
+    let refused = members.iter().filter(|member| member.is_incompatible);
+    refused.map(move |member| Finding::on(member, FaultCause::IncompatibleVersion, &what).advise(UPGRADE_ALL))
 }
 
 fn missing_voters(view: &RaftView, members: &[Member]) -> Option<Finding> {
@@ -341,10 +349,8 @@ fn missing_voters(view: &RaftView, members: &[Member]) -> Option<Finding> {
 fn check_member(member: &Member, members: &[Member], view: &RaftView, findings: &mut Vec<Finding>) {
     let finding = |cause, what: &str| Finding::on(member, cause, what);
     let Some(report) = &member.details else {
-        return findings.push(match report_error(member) {
-            Some(why) => finding(FaultCause::NoReport, &format!("its state is unknown: {why}")),
-            None => finding(FaultCause::MixedVersions, "its state is unknown, as it runs an earlier version"),
-        });
+        let why = member.details_error.as_deref().unwrap_or("it has sent no report");
+        return findings.push(finding(FaultCause::NoReport, &format!("its state is unknown: {why}")));
     };
     let (own, of_replicas): (Vec<_>, Vec<_>) =
         report.faults().into_iter().partition(|it| it.database.is_none());
@@ -456,7 +462,7 @@ fn check_archive(members: &[Member], findings: &mut Vec<Finding>) {
         let Some(archive) = &report.archive else { continue };
         if let Some(why) = &archive.error {
             errors.insert(archive.failed_on.map_or(member.label().into(), |id| label_of(members, id)), why);
-        } else if member.leader && member.profile.is_some() && archive.complete_until.is_none() {
+        } else if member.leader && archive.complete_until.is_none() {
             findings.push(Finding::new(FaultCause::ArchiveUnverified, "the archive is not verified yet"));
         }
     }
@@ -497,31 +503,18 @@ fn check_profiles(members: &[Member], findings: &mut Vec<Finding>) {
         }
     }
     let versions: BTreeSet<_> = profiles().map(|(_, profile)| profile.version.as_str()).collect();
-    let earlier = labels(members.iter().filter(|member| member.reachable && member.profile.is_none()));
-    let message = match versions.len() {
-        _ if !earlier.is_empty() => {
-            format!(
-                "an earlier version runs on node {earlier}, and doesn't report whether it has users and HTTPS"
-            )
-        }
-        2.. => format!("the nodes run different versions ({})", Vec::from_iter(versions).join(", ")),
-        _ => return,
-    };
-    let advice = "Upgrade one node at a time, the leader last";
-    findings.push(Finding::new(FaultCause::MixedVersions, &message).advise(advice));
+    if versions.len() > 1 {
+        let message = format!("the nodes run different versions ({})", Vec::from_iter(versions).join(", "));
+        let advice = "Upgrade one node at a time, the leader last";
+        findings.push(Finding::new(FaultCause::MixedVersions, &message).advise(advice));
+    }
 }
 
 fn open_api(view: &RaftView, members: &[Member]) -> Option<Finding> {
-    let with =
-        |is: fn(&Profile) -> bool| members.iter().filter(move |it| it.profile.as_ref().is_some_and(is));
-    let open = labels(with(Profile::is_open));
-    let advice = match with(|profile| profile.local_auth).next() {
-        Some(_) => "Versions up to 0.4.0 ignore the setting local-auth: upgrade them",
-        None => CLOSE_API,
-    };
+    let open = labels(members.iter().filter(|it| it.profile.as_ref().is_some_and(Profile::is_open)));
     let message = format!("warning: the HTTP API of node {open} is open: {OPEN_API_RISK}");
     (!open.is_empty() && !view.records.is_empty())
-        .then(|| Finding::new(FaultCause::OpenApi, &message).advise(advice))
+        .then(|| Finding::new(FaultCause::OpenApi, &message).advise(CLOSE_API))
 }
 
 fn hints(view: &RaftView, members: &[Member], findings: &mut Vec<Finding>) {

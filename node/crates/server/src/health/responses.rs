@@ -54,7 +54,7 @@ pub struct Member {
     pub label: Option<String>,
     /// `leader`, `voter`, `joining`, `read replica`, or `learner` for any other member without a vote.
     pub role: String,
-    /// What it has last said about itself; `None` for earlier versions.
+    /// What it has last said about itself, if it has responded since the asked node started.
     pub profile: Option<Profile>,
     /// How many committed entries it hasn't applied.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -65,9 +65,9 @@ pub struct Member {
     /// Why a reachable member has no report.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub details_error: Option<String>,
-    /// Whether the reason is its version. Only the node that has asked it knows this.
+    /// Whether it is unreachable because of its version. Only the node that has asked it knows this.
     #[serde(skip)]
-    pub is_too_old_to_report: bool,
+    pub is_incompatible: bool,
 }
 
 impl Member {

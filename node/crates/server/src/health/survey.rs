@@ -103,7 +103,6 @@ pub(crate) async fn probe(
     let fetch = async { Some(details.then(|| report::fetch(node, id, None, timeout))?.await) };
     let (reached, report) = tokio::join!(reach, fetch);
     let report = report.filter(|_| reached.is_ok());
-    let is_too_old_to_report = matches!(report, Some(Err(ReportError::TooOld(_))));
     let parse = |report| serde_json::from_value(report).map_err(|why| format!("malformed report: {why}"));
     let report = report.map(|report| report.map_err(|why| why.to_string()).and_then(parse));
     // Never send a client of HTTPS to plain HTTP.
@@ -118,12 +117,12 @@ pub(crate) async fn probe(
         leader: leader::current(node).is_some_and(|(leader, _)| leader == id),
         time: began.elapsed().as_secs_f64(),
         reachable: reached.is_ok(),
+        is_incompatible: reached.is_err() && node.raft().is_incompatible(id),
         error: reached.err().map(|why| why.to_string()),
         name: node.names.get(id),
         label: Some(node.label(id)),
         profile: node.profile(id),
         details_error: report.as_ref().and_then(|report| report.as_ref().err().cloned()),
-        is_too_old_to_report,
         details: report.and_then(Result::ok),
         ..Member::default()
     };

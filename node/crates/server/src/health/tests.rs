@@ -383,9 +383,26 @@ fn files_only_warn_of_pipes_and_of_what_an_upgrade_fixes() {
 }
 
 #[test]
+fn a_member_of_an_incompatible_version_is_not_reported_as_down() {
+    for (view, refused, level) in
+        [(confirmed(), &[2][..], Severity::Degraded), (RaftView::default(), &[1, 2], Severity::Down)]
+    {
+        let mut members: Vec<Member> = serde_json::from_value(without(cluster(3), refused)).unwrap();
+        refused.iter().for_each(|n| members[*n].is_incompatible = true);
+        let verdict = assess(&view, members).verdict.unwrap();
+        let text = json!(verdict.findings).to_string();
+        assert_eq!(verdict.level, level, "{text}");
+        assert!(
+            text.contains("node c: its version of Quire is incompatible") && text.contains("Stop all nodes"),
+            "{text}"
+        );
+        assert!(!text.contains("is down") && !text.contains("recover"), "{text}");
+    }
+}
+
+#[test]
 fn what_is_unknown_is_not_healthy() {
     for (key, value, text) in [
-        ("profile", Value::Null, "an earlier version runs on node c"),
         ("profile", json!({ "version": "0.4.0" }), "different versions (0.3.0, 0.4.0)"),
         ("details", Value::Null, "node c: its state is unknown"),
         ("details", json!({}), "node c: not ready"),
@@ -419,7 +436,6 @@ fn an_archive_error_is_reported_once_for_the_node_that_found_it() {
     for n in [0, 1] {
         members[n]["details"]["archive"] = json!({ "error": "denied", "failed_on": 2 });
     }
-    // An earlier version reports only its own errors.
     members[2]["details"]["archive"] = json!({ "error": "away" });
     let messages = Vec::from_iter(judge(&confirmed(), &members).findings.into_iter().map(|it| it.message));
     assert_eq!(messages, ["the archive fails on node b: denied", "the archive fails on node c: away"]);

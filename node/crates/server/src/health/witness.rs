@@ -30,7 +30,7 @@ pub(super) fn no_takeover(view: &RaftView, members: &[Member]) -> Option<Finding
     let [peer] = lost_voters(view, members)[..] else { return None };
     let start = format!("Start {} if it is down; if it runs, repair the network (UDP)", peer.label());
     let (message, advice) = match view.witness.as_ref()? {
-        _ if view.is_confirmed || view.intended_voters != 2 => return None,
+        _ if view.is_confirmed || peer.is_incompatible || view.intended_voters != 2 => return None,
         WitnessStatus::Waiting { node } => (
             format!("node {} may have later commits, so this node waits for it", label_of(members, node)),
             format!(

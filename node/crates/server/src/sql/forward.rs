@@ -2,8 +2,7 @@
 //! between the nodes.
 //!
 //! ```text
-//! request   magic 0x10 · kind u8 · text u8 · timeout u32, in ms · length u32 of the query · query · body
-//!           magic 0x11 · the same, and before the query a number u64
+//! request   magic 0x11 · kind u8 · text u8 · timeout u32, in ms · length u32 of the query · number u64 · query · body
 //! response  status u16, 0 if the node doesn't lead, 1 if the outcome is unknown to it · retry u8 · body
 //! consent request
 //!           magic 0x12 · transaction [u8;16] · for each request: number u64 · length u32, or 0xffffffff · results
@@ -12,25 +11,23 @@
 //! ```
 //! Numbers are little-endian. `kind` is 0 for execute, 1 for query and 2 for request; `text` is 1 for plain SQL.
 //! `query` is the query string of the client's URL; timeouts in it are ignored. The leader requests consent from each
-//! node that sent a numbered request ([`super::consent`]).
+//! node that sent a request ([`super::consent`]).
 
 use super::request::Kind;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use quire_raft::Message;
 use quire_vfs::format::transaction::TxnId;
 use std::time::Duration;
 
 /// The first byte of each message type. No JSON message and no message of
 /// [`quire_node_engine::cluster::leases`] begins with one of these bytes.
-const UNNUMBERED: u8 = 0x10;
-const NUMBERED: u8 = 0x11;
+const REQUEST: u8 = 0x11;
 const CONSENT: u8 = 0x12;
 /// In a consent request, the value of the length field when the results are omitted.
 const OMITTED: u32 = u32::MAX;
 
 /// Whether a message from another node is a forwarded SQL request.
 pub(crate) fn is_request(bytes: &[u8]) -> bool {
-    matches!(bytes, [UNNUMBERED | NUMBERED, ..])
+    bytes.first() == Some(&REQUEST)
 }
 
 pub(crate) fn is_consent_request(bytes: &[u8]) -> bool {
@@ -44,8 +41,8 @@ pub(crate) struct Forward {
     /// The body is plain SQL.
     pub text: bool,
     pub timeout: Duration,
-    /// The number that the sender gave the request. If set, the leader must obtain consent before it commits.
-    pub number: Option<u64>,
+    /// The number that the sender gave the request. The leader obtains its consent before it commits.
+    pub number: u64,
     pub query: String,
     pub body: Bytes,
 }
@@ -55,7 +52,7 @@ pub(crate) struct Forward {
 pub(crate) enum ForwardResponse {
     /// The receiving node is not the leader, and did not run the request.
     NotLeader(String),
-    /// The request may have committed. Sent only for numbered requests.
+    /// The request may have committed.
     Unknown(String),
     /// The response for the client.
     Response {
@@ -69,22 +66,14 @@ pub(crate) enum ForwardResponse {
 }
 
 impl Forward {
-    /// Encodes the request as a message. A numbered request needs version 2 of the protocol between nodes.
-    pub(super) fn message(&self) -> Message {
-        let since = if self.number.is_some() { 2 } else { 1 };
-        Message { since, body: vec![self.encode()] }
-    }
-
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(19 + self.query.len() + self.body.len());
-        out.put_u8(if self.number.is_some() { NUMBERED } else { UNNUMBERED });
+        out.put_u8(REQUEST);
         out.put_u8(self.kind as u8);
         out.put_u8(self.text.into());
         out.put_u32_le(u32::try_from(self.timeout.as_millis()).unwrap_or(u32::MAX));
         out.put_u32_le(u32::try_from(self.query.len()).unwrap_or(u32::MAX));
-        if let Some(number) = self.number {
-            out.put_u64_le(number);
-        }
+        out.put_u64_le(self.number);
         out.put_slice(self.query.as_bytes());
         out.put_slice(&self.body);
         out.freeze()
@@ -92,29 +81,20 @@ impl Forward {
 
     /// Decodes the message, or returns `None` if it is malformed.
     pub(crate) fn decode(bytes: &Bytes) -> Option<Forward> {
-        let (head, rest) = bytes.split_at_checked(11)?;
-        let (request_number, start) = match head[0] {
-            UNNUMBERED => (None, 11),
-            NUMBERED => (Some(u64::from_le_bytes(*rest.first_chunk()?)), 19),
-            _ => return None,
-        };
-        let number = |at: usize| Some(u32::from_le_bytes(head.get(at..at + 4)?.try_into().ok()?));
-        let kind = match head[1] {
+        let mut rest = bytes.clone();
+        let [REQUEST, kind, text] = *rest.first_chunk()? else { return None };
+        rest.advance(3);
+        let kind = match kind {
             0 => Kind::Execute,
             1 => Kind::Query,
             2 => Kind::Request,
             _ => return None,
         };
-        let (timeout, length) = (number(3)?, number(7)? as usize);
-        let end = length.checked_add(start).filter(|&end| end <= bytes.len())?;
-        Some(Forward {
-            kind,
-            text: head[2] != 0,
-            timeout: Duration::from_millis(timeout.into()),
-            number: request_number,
-            query: std::str::from_utf8(&bytes[start..end]).ok()?.to_owned(),
-            body: bytes.slice(end..),
-        })
+        let timeout = Duration::from_millis(rest.try_get_u32_le().ok()?.into());
+        let length = rest.try_get_u32_le().ok()? as usize;
+        let number = rest.try_get_u64_le().ok()?;
+        let query = str::from_utf8(rest.get(..length)?).ok()?.to_owned();
+        Some(Forward { kind, text: text != 0, timeout, number, query, body: rest.slice(length..) })
     }
 }
 
@@ -231,8 +211,7 @@ mod tests {
 
     #[test]
     fn requests_and_responses_round_trip() {
-        for (kind, number) in [(Kind::Execute, None), (Kind::Query, Some(7)), (Kind::Request, Some(u64::MAX))]
-        {
+        for (kind, number) in [(Kind::Execute, 0), (Kind::Query, 7), (Kind::Request, u64::MAX)] {
             let forward = Forward {
                 kind,
                 text: true,
@@ -255,11 +234,11 @@ mod tests {
     fn malformed_messages_are_rejected() {
         for bytes in [
             &b""[..],
-            b"\x10",
-            b"\x10\x00\x00\0\0\0\0\xff\xff\xff\xff",
-            b"\x10\x07\0\0\0\0\0\0\0\0\0",
-            b"\x11\x00\x00\0\0\0\0\0\0\0\0\0",
-            b"\x0f\x00\0\0\0\0\0\0\0\0\0",
+            b"\x11",
+            b"\x11\x00\x00\0\0\0\0\xff\xff\xff\xffABCDEFGH",
+            b"\x11\x07\0\0\0\0\0\0\0\0\0abcdefgh",
+            b"\x11\0\0\0\0\0\0\0\0\0\0abcdefg",
+            b"\x11\0\0\0\0\0\0\x01\0\0\0abcdefgh\xff",
         ] {
             assert_eq!(Forward::decode(&Bytes::copy_from_slice(bytes)), None, "{bytes:?}");
         }

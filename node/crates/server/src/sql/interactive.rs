@@ -43,7 +43,7 @@ pub enum TransactionError {
         "there is no such transaction on this node: it has ended, timed out, or was begun on another node"
     )]
     NotFound,
-    /// The transaction's request queue is full. The shell of versions up to 0.3.0 compares this exact text.
+    /// The transaction's request queue is full.
     #[error("the transaction is at work")]
     Busy,
     /// The transaction was rolled back, for this reason.

@@ -5,7 +5,6 @@ use super::UNKNOWN_OUTCOME_CODE;
 use super::json::Json;
 use super::request::Output;
 use super::run;
-use super::writer::WriteError;
 use bytes::Bytes;
 use serde::Deserialize;
 use std::time::Instant;
@@ -112,10 +111,8 @@ fn parse_failure(response: &[u8]) -> Option<RequestFailure> {
         error: Option<String>,
     }
     match serde_json::from_slice::<Response>(response) {
-        // A leader up to 0.3.0 reports an unknown outcome only by its text.
         Ok(Response { error: Some(why), results })
-            if results.last().is_some_and(|last| last.code.as_deref() == Some(UNKNOWN_OUTCOME_CODE))
-                || why.starts_with(WriteError::UNKNOWN) =>
+            if results.last().is_some_and(|last| last.code.as_deref() == Some(UNKNOWN_OUTCOME_CODE)) =>
         {
             Some(RequestFailure::Unknown(why))
         }
@@ -156,8 +153,6 @@ mod tests {
     fn local_and_remote_results_agree() {
         let error = |why: &str| Some(RequestFailure::Error(why.into()));
         let unknown = Some(RequestFailure::Unknown("lost".into()));
-        let released = parse_failure(br#"{"results":[],"error":"outcome unknown: lost"}"#);
-        assert!(matches!(released, Some(RequestFailure::Unknown(_))));
         let discarded = |json: &mut Json| {
             let mark = json.mark();
             run::write_error(json, "discarded");

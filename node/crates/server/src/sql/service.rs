@@ -6,7 +6,7 @@
 //! so that results never cross the network twice.
 
 use super::bindings::Param;
-use super::consent::{self, Origin, PendingRequest, PendingRequests, RequestOutcome};
+use super::consent::{self, Origin, PendingRequests, RequestOutcome};
 use super::forward::{ConsentRequest, Forward, ForwardResponse, encode_consent};
 use super::freshness::{catch_up, open, open_to_read, wait_until_fresh};
 use super::interactive::{Timeouts, TransactionError, Transactions};
@@ -461,7 +461,7 @@ impl Service {
         forward: Forward,
     ) -> ForwardResponse {
         let Forward { kind, text, timeout, number, query, body } = forward;
-        let origin = number.map(|number| Origin { node: from, number });
+        let origin = Origin { node: from, number };
         let call = Call { kind, query, text, body, point: PointOfNoReturn::default() };
         let options = match Options::new(&Params::parse(&call.query)) {
             Ok(options) => options,
@@ -477,9 +477,7 @@ impl Service {
         let outcome = match self.write_locally(context, origin).await {
             Attempt::Final(outcome) => outcome,
             Attempt::NotLeader(why) => return ForwardResponse::NotLeader(why),
-            Attempt::Unknown(why) if number.is_some() => return ForwardResponse::Unknown(why),
-            // The sender of an unnumbered request can't look up the outcome in the log.
-            Attempt::Unknown(why) => WriteOutcome::InDoubt(WriteError::Unknown(why).to_string()),
+            Attempt::Unknown(why) => return ForwardResponse::Unknown(why),
         };
         outcome.into_reply(&options).into()
     }
@@ -494,34 +492,26 @@ impl Service {
         let RequestContext { node, options, request, deadline, .. } = context;
         let point = context.point();
         let mut tries = 0;
-        let mut numbered = true;
         let mut why = String::from(NO_LEADER);
         loop {
             let search = consent::LogSearch {
                 database: node.registry().id_of(&options.database),
                 since: node.dispatched_index(),
             };
-            let (mut waiting, mut by) = (None, None);
-            let response = if node.leadership().leading().is_ok() {
-                let registered = waiting.insert(self.settings.pending.register(node.id(), point.clone()));
-                let origin = Some(Origin { node: node.id(), number: registered.number });
-                Some(self.write_locally(context, origin).await)
+            let mut by = None;
+            let attempt = if node.leadership().leading().is_ok() {
+                let waiting = self.settings.pending.register(node.id(), point.clone());
+                let origin = Origin { node: node.id(), number: waiting.number };
+                Some((self.write_locally(context, origin).await, waiting))
             } else {
                 match leader::remote(node) {
                     Some((_, peer)) if options.redirect => {
                         return (WriteOutcome::Other(Reply::Redirect(peer.http_addr)), None);
                     }
                     Some((id, peer)) => {
-                        waiting = numbered.then(|| self.settings.pending.register(id, point.clone()));
+                        let waiting = self.settings.pending.register(id, point.clone());
                         by = Some(peer.http_addr);
-                        let response = self.forward(context, id, waiting.as_ref()).await;
-                        if response.is_none() {
-                            numbered = false;
-                            // That leader asks for no consent.
-                            point.pass();
-                            continue;
-                        }
-                        response
+                        Some((self.forward(context, id, waiting.number).await, waiting))
                     }
                     None if leader::is_election_overdue(node) => {
                         return (WriteOutcome::Other(Reply::unavailable(NO_LEADER)), None);
@@ -529,15 +519,12 @@ impl Service {
                     None => None,
                 }
             };
-            why = match (response, waiting) {
-                (None, _) => why,
-                (Some(Attempt::Final(outcome)), _) => return (outcome, by),
-                (Some(Attempt::NotLeader(reason)), _) => reason,
-                (Some(Attempt::Unknown(reason)), None) => {
-                    return (WriteOutcome::InDoubt(WriteError::Unknown(reason).to_string()), None);
-                }
+            why = match attempt {
+                None => why,
+                Some((Attempt::Final(outcome), _)) => return (outcome, by),
+                Some((Attempt::NotLeader(reason), _)) => reason,
                 // The response lacks the outcome, so look it up in the log.
-                (Some(Attempt::Unknown(reason)), Some(waiting)) => {
+                Some((Attempt::Unknown(reason), waiting)) => {
                     let message = match consent::resolve_outcome(
                         node,
                         search,
@@ -577,20 +564,13 @@ impl Service {
         }
     }
 
-    /// Forwards a request to the leader. Returns `None` if the leader's version doesn't support numbered requests; the
-    /// request then did not run.
-    async fn forward(
-        &self,
-        context: RequestContext<'_>,
-        to: NodeId,
-        waiting: Option<&PendingRequest>,
-    ) -> Option<Attempt> {
+    /// Forwards a request to the leader.
+    async fn forward(&self, context: RequestContext<'_>, to: NodeId, number: u64) -> Attempt {
         let RequestContext { node, call, options, request, deadline } = context;
         let timeout = deadline.saturating_duration_since(Instant::now());
         let Call { kind, query, text, body, .. } =
             call.cloned().unwrap_or_else(|| Call::from_queued(options, request));
-        let number = waiting.map(|waiting| waiting.number);
-        let message = Forward { kind, text, timeout, number, query, body }.message();
+        let message = Forward { kind, text, timeout, number, query, body }.encode().into();
         let status = node.raft().watch();
         let term = status.borrow().term;
         let unknown = |why: &str| Attempt::Unknown(format!("leader (node {to}): {why}"));
@@ -599,11 +579,9 @@ impl Service {
             biased;
             response = node.raft().request(to, message, timeout + OUTCOME_GRACE_PERIOD) => response,
             // Stop waiting for a replaced leader, which may never respond: the log has the outcome.
-            Ok(()) = replaced(status, term, to), if number.is_some() => {
-                return Some(unknown("the leader has changed"));
-            }
+            Ok(()) = replaced(status, term, to) => return unknown("the leader has changed"),
         };
-        Some(match response {
+        match response {
             Ok(bytes) => match ForwardResponse::decode(&bytes) {
                 Some(ForwardResponse::NotLeader(why)) => unreachable(&why),
                 Some(ForwardResponse::Unknown(why)) => unknown(&why),
@@ -621,14 +599,13 @@ impl Service {
                 let why = format!("the request exceeds {limit} MiB, the limit for messages between nodes");
                 Reply::Failed { status: 413, message: why, retry: false }.into()
             }
-            Err(RequestError::PeerTooOld) => return None,
             Err(error @ RequestError::Unreachable(_)) => unreachable(&error.to_string()),
             Err(error) => unknown(&error.to_string()),
-        })
+        }
     }
 
     /// Runs a request on this node, which is expected to be the leader.
-    async fn write_locally(&self, context: RequestContext<'_>, origin: Option<Origin>) -> Attempt {
+    async fn write_locally(&self, context: RequestContext<'_>, origin: Origin) -> Attempt {
         let RequestContext { node, options, deadline, .. } = context;
         let request = context.request.clone();
         if let Err(refusal) = node.leadership().leading() {
@@ -652,7 +629,7 @@ impl Service {
             requests: options.merged,
             exclusive,
             deadline,
-            origin,
+            origin: Some(origin),
             cancellation,
             start: start.clone(),
             reply,

@@ -104,11 +104,6 @@ pub(crate) enum WriteError {
     Unknown(String),
 }
 
-impl WriteError {
-    /// The beginning of the message of [`WriteError::Unknown`].
-    pub(super) const UNKNOWN: &str = "outcome unknown";
-}
-
 /// A writer's settings.
 #[derive(Clone, Debug)]
 pub(crate) struct WriterSettings {

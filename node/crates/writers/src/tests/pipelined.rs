@@ -295,16 +295,6 @@ fn a_follower_returns_a_lease_that_is_idle_or_commits_nothing() {
 }
 
 #[test]
-fn a_leader_of_an_earlier_version_grants_one_turn_per_lease() {
-    let mut node = Fixture::new(false);
-    let (first, mut second) = (node.begin(1), node.begin(2));
-    node.step(|path| path.set_old_lessor(Some(LEADER)));
-    node.grant(PIPELINE, 7);
-    assert_eq!(node.try_submit(1, turn(first).token, 2, false).unwrap().proposal.link, LinkTo::SingleLease);
-    assert!(second.try_recv().is_err());
-}
-
-#[test]
 fn a_lease_serves_only_the_claim_that_it_was_granted_under() {
     let mut node = Fixture::new(false);
     let first = node.begin(1);
@@ -372,21 +362,14 @@ fn a_link_that_commits_without_its_predecessor_fences_the_replica() {
 }
 
 #[test]
-fn the_leader_orders_proposals_and_chains_them_only_if_all_members_can_read_that() {
-    for has_old_member in [false, true] {
-        let mut node = Fixture::new(true);
-        node.cluster.has_old_member = has_old_member;
-        let _lease = node.acquire_on_node_2();
-        let (mut second, mut first) = (node.sequence(2, Some(1)), node.sequence(1, None));
-        assert_eq!(first.try_recv().unwrap().unwrap(), Base { index: 1, is_chained: false });
-        assert!(second.try_recv().is_err());
-        node.step(|path| path.on_appended(id(1), 2));
-        if has_old_member {
-            assert!(second.try_recv().is_err());
-            node.commit(1);
-        }
-        assert_eq!(second.try_recv().unwrap().unwrap(), Base { index: 2, is_chained: !has_old_member });
-    }
+fn the_leader_orders_proposals_and_chains_them() {
+    let mut node = Fixture::new(true);
+    let _lease = node.acquire_on_node_2();
+    let (mut second, mut first) = (node.sequence(2, Some(1)), node.sequence(1, None));
+    assert_eq!(first.try_recv().unwrap().unwrap(), Base { index: 1, is_chained: false });
+    assert!(second.try_recv().is_err());
+    node.step(|path| path.on_appended(id(1), 2));
+    assert_eq!(second.try_recv().unwrap().unwrap(), Base { index: 2, is_chained: true });
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Asks a member for the last output of an app ([`quire_node_apps::output`]). That needs no leader.
 
 use super::request;
-use crate::cluster::client::{UnknownRequest, try_call};
+use crate::cluster::client::call;
 use crate::cluster::message::{AppRequest, PeerResponse};
 use crate::node::Node;
 use quire_node_apps::output::{OutputQuery, OutputTail};
@@ -23,12 +23,11 @@ pub async fn fetch(
         return Ok(node.output.select(name, query));
     }
     let timeout = REQUEST_TIMEOUT + node.raft().round_trip_allowance(id);
-    match try_call(node, id, &request(node, name, AppRequest::Output(query.clone())), timeout).await {
-        Ok(PeerResponse::Output(tails)) => Ok(tails),
-        Ok(PeerResponse::Unavailable(why)) => Err(format!("it doesn't respond ({why})")),
-        Ok(PeerResponse::Refused(why)) => Err(why),
-        Ok(_) => Err("its response is malformed".into()),
-        Err(UnknownRequest) => Err("it runs an earlier version of Quire, which keeps no output".into()),
+    match call(node, id, &request(node, name, AppRequest::Output(query.clone())), timeout).await {
+        PeerResponse::Output(tails) => Ok(tails),
+        PeerResponse::Unavailable(why) => Err(format!("it doesn't respond ({why})")),
+        PeerResponse::Refused(why) => Err(why),
+        _ => Err("its response is malformed".into()),
     }
 }
 

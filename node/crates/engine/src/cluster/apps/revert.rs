@@ -2,7 +2,7 @@
 //! caller and the leader.
 
 use super::claims::end_leases;
-use super::{CHANGE_TIMEOUT, ask, request, update};
+use super::{CHANGE_TIMEOUT, request, update};
 use crate::cluster::client::{LeaderError, call_leader};
 use crate::cluster::message::{AppRequest, PeerResponse, nonce};
 use crate::node::Node;
@@ -96,15 +96,6 @@ impl<'a> RevertHandle<'a> {
     /// Begins a revert to an entry, or takes an unfinished one over.
     pub async fn begin(node: &'a Arc<Node>, app: &'a str, to: u64) -> Result<RevertHandle<'a>, LeaderError> {
         let handle = RevertHandle { node, app, id: nonce() };
-        for voter in node.raft_status().voters {
-            let check = request(node, app, AppRequest::Revert(handle.id, RevertStep::Check));
-            if let PeerResponse::Refused(_) = ask(node, voter, check).await {
-                return Err(LeaderError::Refused(format!(
-                    "upgrade node {} first: as the leader, its version would start the app during the revert",
-                    node.label(voter)
-                )));
-            }
-        }
         handle.send(RevertStep::Begin(to), CHANGE_TIMEOUT).await.map(|()| handle)
     }
 

@@ -14,7 +14,7 @@ use quire_node_writers::AcceptedDrop;
 use std::sync::Arc;
 
 /// The reason why a database with content isn't dropped.
-pub(crate) fn not_empty(name: &str) -> String {
+fn not_empty(name: &str) -> String {
     format!("{name} is not empty")
 }
 

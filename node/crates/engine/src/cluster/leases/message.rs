@@ -31,9 +31,7 @@
 //! | Settle | Done: the transaction is in the log before this index, or never will be. Refused: not now. NotLeader |
 //! | Probe | Probed. Refused, as `NotFound`: the session has no lease with this token |
 //!
-//! [`LeaseRequest::since`] is the protocol version that introduced a kind.
-//!
-//! The first byte distinguishes the requests between nodes: these kinds are below 0x10, forwarded SQL has 0x10 to 0x12
+//! The first byte distinguishes the requests between nodes: these kinds are below 0x10, forwarded SQL has 0x11 and 0x12
 //! (`quire_node_server::sql::forward`), and everything else is JSON (`cluster/message.rs`).
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -44,8 +42,6 @@ use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
 
 const VERSION: u8 = 1;
-/// The version of the protocol between nodes that introduced shared leases.
-pub(super) const SHARED_LEASES: u8 = 4;
 /// Length of the header that all kinds of request share.
 const HEADER_LEN: usize = 16;
 
@@ -113,20 +109,9 @@ fn word(bytes: &[u8], at: usize) -> Option<u64> {
 }
 
 impl LeaseRequest {
-    /// The version of the protocol between nodes that introduced this request.
-    pub(super) fn since(&self) -> u8 {
-        match self {
-            LeaseRequest::Propose { by_name: true, .. } => 5,
-            LeaseRequest::ProposeLink { .. } => SHARED_LEASES,
-            LeaseRequest::Probe { .. } => 3,
-            LeaseRequest::Acquire { claim: Some(_), .. } | LeaseRequest::Propose { ahead: Some(_), .. } => 2,
-            _ => 1,
-        }
-    }
-
     /// The request as a message for Raft's transport.
     pub(super) fn message(&self) -> Message {
-        Message { since: self.since(), body: vec![self.encode()] }
+        self.encode().into()
     }
 
     /// Encodes the request. A Propose is encoded without its entry, which the caller appends.

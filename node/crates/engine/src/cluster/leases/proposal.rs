@@ -235,20 +235,14 @@ pub(crate) async fn propose(
     let writer = writer.filter(|(_, idle_time)| *idle_time < ttl);
     let ahead =
         writer.map(|(session, _)| (session, database.write_path(|path| path.begin_prefetch(session, ttl))));
-    let request = |(ahead, by_name)| LeaseRequest::Propose {
+    let request = LeaseRequest::Propose {
         database: database.id,
         token: route.lease.token,
         ahead,
         by_name,
         command: Bytes::new(),
     };
-    let mut response = send(node, route, request((ahead, by_name)), &command).await;
-    // A lessor of an earlier version doesn't check for deletions, and may not support lease prefetch either.
-    for fallback in [(ahead, false), (None, false)] {
-        if matches!(response, Err(Failure::Request(RequestError::PeerTooOld))) {
-            response = send(node, route, request(fallback), &command).await;
-        }
-    }
+    let response = send(node, route, request, &command).await;
     if let Some((_, ticket)) = ahead {
         let lease = if let Ok(LeaseResponse::Leased(lease)) = response { Some(lease) } else { None };
         database.write_path(|path| path.finish_prefetch(ticket, lease, route.lessor));
@@ -314,7 +308,7 @@ async fn send(
     request: LeaseRequest,
     command: &Bytes,
 ) -> Result<LeaseResponse, Failure> {
-    let message = Message { since: request.since(), body: vec![request.encode(), command.clone()] };
+    let message = Message::from(vec![request.encode(), command.clone()]);
     let status = node.raft().watch();
     let term = status.borrow().term;
     let replaced = async {

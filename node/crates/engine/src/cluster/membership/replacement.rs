@@ -32,13 +32,11 @@ pub(super) async fn remove_predecessor(
             return Err(AdmissionError::Unidentified { id, address, response: other.into() });
         }
     };
-    if let Some(name) = &name {
-        node.names.set(id, name);
-    }
+    node.names.set(id, &name);
     let at_address =
         status.peers.iter().find(|(_, member)| member.raft_addr == peer.raft_addr).map(|(old, _)| *old);
-    let named = name.iter().flat_map(|name| node.names.find(name, status.peers.keys().copied()));
-    let only_named = <[NodeId; 1]>::try_from(named.collect::<Vec<_>>()).ok().map(|[old]| old);
+    let named = node.names.find(&name, status.peers.keys().copied());
+    let only_named = <[NodeId; 1]>::try_from(named).ok().map(|[old]| old);
     let Some(old) = at_address.or(only_named) else { return Ok(()) };
     if old == node.id() || !votes && status.voters.contains(&old) || !is_down(node, old).await {
         return Ok(());

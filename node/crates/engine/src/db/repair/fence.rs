@@ -15,7 +15,7 @@ pub(crate) struct Fence {
     unrepaired: Option<String>,
 }
 
-/// Bounds the reason of a failed repair. It quotes the peers' reasons, which in earlier versions quote this node's.
+/// Bounds the reason of a failed repair. It quotes the peers' reasons.
 const MAX_UNREPAIRED_BYTES: usize = 1000;
 
 impl<W: Into<String>> From<W> for Fence {

@@ -134,8 +134,7 @@ const GUARD_ENTRY: &str = "not-created-yet";
 
 /// Keeps programs from creating an ordinary SQLite database at the path of a database that doesn't exist yet, without
 /// creating that path. The guard is a directory with the WAL's name: before its first read, SQLite fails to delete or
-/// open the directory (`pagerOpenWalIfPresent`). The node removes the guard when it creates the database; nodes of
-/// earlier versions move it aside.
+/// open the directory (`pagerOpenWalIfPresent`). The node removes the guard when it creates the database.
 pub fn guard(database: &Path) -> io::Result<()> {
     let (guard, reference) =
         (crate::db::storage::wal::wal_path(database), database.with_file_name(".").metadata()?);

@@ -66,8 +66,8 @@ pub struct ArchiveState {
     pub owner_lease: OwnerLeaseWatch,
     /// Whether this node has had to wait for a writer that may be its original.
     pub(crate) may_be_copy: AtomicBool,
-    /// The members that this process has met, with their instances. Versions up to 0.3.0 don't tell theirs.
-    members: Mutex<BTreeSet<(u64, Option<String>)>>,
+    /// The members that this process has met, with their instances.
+    members: Mutex<BTreeSet<(u64, String)>>,
     node: u64,
     /// The data directory. A file in it names the archive that this node has seen, so that the node notices after a
     /// restart if that archive is gone.
@@ -127,14 +127,13 @@ impl ArchiveState {
     }
 
     /// Records that this instance has responded as a member.
-    pub(crate) fn record_member(&self, id: u64, instance: Option<String>) {
+    pub(crate) fn record_member(&self, id: u64, instance: String) {
         lock(&self.members).insert((id, instance));
     }
 
     /// Whether this instance is this node, or has responded to it as a member.
     pub(crate) fn has_met(&self, id: u64, instance: &str) -> bool {
-        let has_responded = |instance| lock(&self.members).contains(&(id, instance));
-        instance == self.instance() || has_responded(Some(instance.to_owned())) || has_responded(None)
+        instance == self.instance() || lock(&self.members).contains(&(id, instance.to_owned()))
     }
 
     /// Switches to another archive, or to none.
