@@ -14,7 +14,7 @@ use crate::node::access::{Access, AccessError};
 use crate::node::directory::{self, DataDirError};
 use crate::node::machine::{Machine, MachineError};
 use crate::node::settings::NodeSettings;
-use crate::node::{Node, Parts, state};
+use crate::node::{Node, Parts, migrate, state};
 use crate::runtime::consensus::Consensus;
 use crate::tasks::RunningNode;
 use quire_node_core::lifecycle::{Lifecycle, StartupPlan};
@@ -93,6 +93,7 @@ pub(crate) fn open_with(
     // With --socket-group the directory may be group-writable: a former group has access until `share` runs.
     Access::check(registry.directory(), is_group_volume || config.socket_group.is_some())?;
     access.share(dir, registry.directory())?;
+    migrate::remove_part_copies(registry.directory()).map_err(DbError::io(registry.directory(), "reading it"))?;
     let machine = Arc::new(Machine::open(dir, registry.clone(), context.clone())?);
     let settings = NodeSettings::new(dir, config.shared.clone(), machine.settings());
     // Create the watermark before the replay, whose checkpoints must wait for the feed.

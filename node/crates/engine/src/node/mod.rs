@@ -18,6 +18,7 @@ pub mod local_auth;
 pub(crate) mod log_times;
 pub mod machine;
 pub mod manifest;
+pub(crate) mod migrate;
 pub mod names;
 pub mod pending_imports;
 pub mod retirement;

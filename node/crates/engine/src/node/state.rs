@@ -8,10 +8,9 @@
 //! | `wants_vote` | whether the node asks for a vote when it has none |
 //! | `had_peers` | whether the cluster has ever had another member |
 //! | `incarnation` | the cluster's incarnation, as a number; 0 if it is unknown |
-//!
-//! Versions up to 0.2.0 have the empty files `joiner`, `vote-lent` and `raft/log/admitted` instead.
 
 use super::directory::{DataDirError, exists};
+use super::migrate;
 use crate::config::Config;
 use quire_node_core::lifecycle::{Entrance, LifecycleRecord};
 use quire_node_util::files::replace_file;
@@ -79,12 +78,10 @@ pub(crate) fn load(config: &Config) -> Result<LifecycleRecord, DataDirError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => return Err(DataDirError::Io { path, error }),
     };
-    let markers = ["joiner", "vote-lent", "raft/log/admitted"].map(|name| directory.join(name));
-    let (was_joiner, has_lent) = (exists(&markers[0])?, exists(&markers[1])?);
     let mut record = stored.unwrap_or_default();
+    migrate::read_markers(directory, &mut record)?;
     let is_new = !exists(&directory.join("identity"))?;
-    record.is_joiner |= was_joiner || is_new && !config.join.is_empty();
-    record.wants_vote |= has_lent;
+    record.is_joiner |= is_new && !config.join.is_empty();
     // A default record says no more than a missing file.
     if record != stored.unwrap_or_default() {
         match store(directory, record) {
@@ -93,9 +90,6 @@ pub(crate) fn load(config: &Config) -> Result<LifecycleRecord, DataDirError> {
             stored => stored?,
         }
     }
-    for marker in markers {
-        // One that remains is read again at the next start.
-        let _ = std::fs::remove_file(marker);
-    }
+    migrate::remove_markers(directory);
     Ok(record)
 }

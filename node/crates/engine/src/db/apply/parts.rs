@@ -82,21 +82,6 @@ fn hashes(txn: &Transaction<'_>) -> impl Iterator<Item = (PageNo, u64)> {
     txn.pages().map(|(page, data)| (page, page_hash(page, data)))
 }
 
-/// At startup, removes the files `NAME.db-parts-ID`, in which earlier versions kept copies of parts.
-pub(crate) fn sweep(directory: &Path) -> Result<(), DbError> {
-    for entry in std::fs::read_dir(directory).map_err(DbError::io(directory, "reading it"))? {
-        let path = entry.map_err(DbError::io(directory, "reading it"))?.path();
-        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let id = name.rsplit_once("-parts-").filter(|(before, _)| before.ends_with(".db")).map(|(_, id)| id);
-        if id.is_some_and(|id| id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
-            && let Err(error) = std::fs::remove_file(&path)
-        {
-            tracing::warn!("{}: {error}", path.display());
-        }
-    }
-    Ok(())
-}
-
 /// The parts of the open large transaction that this replica has received.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LargeTxnParts {
@@ -202,13 +187,4 @@ mod tests {
         assert!(read(2, &[2, 52]).unwrap_err().contains("the log has no command at entry 2"));
     }
 
-    #[test]
-    fn copies_that_an_earlier_version_left_are_removed() {
-        let dir = tempfile::tempdir().unwrap();
-        let left = dir.path().join(format!("a.db-parts-{}", TxnId([1; 16])));
-        let database = dir.path().join(format!("a.db-parts-{}.db", TxnId([1; 16])));
-        [&left, &database].iter().for_each(|path| std::fs::write(path, "x").unwrap());
-        sweep(dir.path()).unwrap();
-        assert!(!left.exists() && database.exists());
-    }
 }

@@ -25,7 +25,6 @@ pub(crate) use listing::ManifestEntry;
 
 use crate::db::DbError;
 use crate::db::apply::entry::Entry;
-use crate::db::apply::parts;
 use crate::db::context::Context;
 use crate::db::database::Database;
 use crate::db::recent::remember;
@@ -119,7 +118,6 @@ impl Registry {
             std::fs::write(&marker, text).map_err(DbError::io(&marker, "writing it"))?;
             sync_dir(&marker).map_err(DbError::io(&marker, "syncing its directory"))?;
         }
-        parts::sweep(directory)?;
         let boot = Boot::of(directory).map_err(DbError::io(directory, "replacing its file .boot"))?;
         context.boot.get_or_init(|| boot);
         let (directory, slots) = (directory.to_owned(), Mutex::default());
