@@ -34,8 +34,8 @@
 //! A **chained transaction** has kind 9, and otherwise the layout of a transaction. Its base was in the leader's log,
 //! but undecided, when it was proposed ([`crate::rule`]).
 //!
-//! The **time** is when the leader proposed the transaction, in milliseconds since 1970. Nodes of earlier versions
-//! write 0 there, and don't read it.
+//! The **time** is when the leader proposed the transaction, in milliseconds since 1970. It is 0 in the entries
+//! of early releases.
 
 use super::settings::SettingChange;
 use bytes::{Bytes, BytesMut};

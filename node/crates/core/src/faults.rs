@@ -292,7 +292,7 @@ causes! {
     ExtensionMissing: Node, Ok;
     /// Nothing is wrong.
     Hint: Hint, Ok;
-    /// A cause that this version doesn't know, or that an earlier version doesn't name.
+    /// A cause that this version doesn't know.
     #[default]
     #[serde(other)]
     Unknown: Node, Warning;

@@ -93,7 +93,8 @@ pub(crate) fn open_with(
     // With --socket-group the directory may be group-writable: a former group has access until `share` runs.
     Access::check(registry.directory(), is_group_volume || config.socket_group.is_some())?;
     access.share(dir, registry.directory())?;
-    migrate::remove_part_copies(registry.directory()).map_err(DbError::io(registry.directory(), "reading it"))?;
+    migrate::remove_part_copies(registry.directory())
+        .map_err(DbError::io(registry.directory(), "reading it"))?;
     let machine = Arc::new(Machine::open(dir, registry.clone(), context.clone())?);
     let settings = NodeSettings::new(dir, config.shared.clone(), machine.settings());
     // Create the watermark before the replay, whose checkpoints must wait for the feed.

@@ -121,7 +121,7 @@ impl<'a> AbandonedFiles<'a> {
 
 impl Archive {
     /// Whether a takeover with this first entry has begun, and the manifest lacks its epoch. A missing record isn't
-    /// enough: the record may be in flight, and earlier versions restore without writing one.
+    /// enough: the record may be in flight, and a restore by 0.2.0 or earlier has left none.
     async fn is_abandoned(
         &self,
         manifest: Option<&ArchiveManifest>,

@@ -50,7 +50,7 @@ const FLUSH_THRESHOLD: Duration = Duration::from_millis(100);
 
 pub(super) async fn changes(State(api): ApiState, params: Params, headers: HeaderMap) -> Response {
     let values = ValueFormat { exact: params.flag("exact"), blob_array: params.flag("blob_array") };
-    // Earlier versions ignore `exact`, so a header tells the client that this node has understood it.
+    // Commands of 0.7.0 require this header.
     let exact = values.exact.then_some([("x-quire-exact", "true")]);
     if params.get("to").is_none() {
         return (exact, Box::pin(live::follow(api, &params, &headers, values)).await).into_response();

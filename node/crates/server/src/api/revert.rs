@@ -6,8 +6,7 @@
 //! The response is `{"database", "pages", "index", "commit", "at": {"index", "time"}}`.
 //!
 //! `POST /db/revert/tables` reverts only the tables in `tables=a,b`; `force` overrides the refusals that have
-//! `can_force`. The response also has `tables`, as `[{"table", "rows", "before"}]`, and `notes`. This is a separate
-//! route, as older nodes would ignore `tables` on `/db/revert` and revert everything.
+//! `can_force`. The response also has `tables`, as `[{"table", "rows", "before"}]`, and `notes`.
 //!
 //! `POST /db/revert/tables/preview` gives the same response and changes nothing. It is a separate route too, as older
 //! nodes would ignore a `preview` parameter.

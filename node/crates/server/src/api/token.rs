@@ -7,7 +7,7 @@
 //! server that relays the challenge.
 //!
 //! All machines have the same loopback addresses, so a proof for one of those also covers the machine, in two ways. The boot
-//! id is all that version 0.5.0 knows, and works with a copy of the token's file. But in a system container, a hardened
+//! id also works with a copy of the token's file. But in a system container, a hardened
 //! service sees another boot id than commands do. So a second signature covers the identity of that file.
 
 use super::{server::Remote, users};

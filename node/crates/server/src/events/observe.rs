@@ -274,8 +274,8 @@ impl Observer<'_> {
         let exit =
             app.exits.iter().find(|exit| exit.node == from && exit.item.time >= since).map(|exit| &exit.item);
         let own = log.events().iter().filter(|event| event.subject == format!("node/{from}"));
-        let (earlier, later): (Vec<_>, Vec<_>) = own.partition(|event| event.time < since);
-        let mut starts_and_stops = Vec::from_iter(later.iter().map(|event| event.state.as_str()));
+        let later = own.filter(|event| event.time >= since);
+        let mut starts_and_stops = Vec::from_iter(later.map(|event| event.state.as_str()));
         let member = self.list.nodes.iter().find(|member| member.id == from);
         let report = member.and_then(|member| member.details.as_ref());
         // A node responds before it has recorded its start.
@@ -289,10 +289,6 @@ impl Observer<'_> {
             (Some(exit), _) if exit.failed => Err(exit.reason.clone()),
             (_, [.., STOPPING]) => Ok(format!("node {label} was stopped")),
             _ if member.is_none() => Ok("its node was removed".into()),
-            // Versions up to 0.4.0 don't record their stop. If such a node stays down, that is reported as a fault.
-            _ if earlier.is_empty() && (is_down || !later.is_empty()) => {
-                Ok(format!("node {label} was stopped, or has failed"))
-            }
             _ if is_down => Err(format!("node {label} doesn't respond")),
             (_, [.., STOPPING, _]) => Ok(format!("node {label} was restarted")),
             (_, [.., _]) => Err(format!("node {label} has restarted after a crash")),

@@ -24,11 +24,6 @@ struct Cluster {
 impl Cluster {
     /// A healthy cluster whose app runs on c.
     fn new() -> Cluster {
-        Cluster::with_events_of(1..=3)
-    }
-
-    /// The other nodes have a version that records no events.
-    fn with_events_of(nodes: std::ops::RangeInclusive<u64>) -> Cluster {
         let member = |n: u8| {
             let run = json!({ "app": "shop", "single": true, "is_service": true, "version": "1" });
             json!({
@@ -49,7 +44,7 @@ impl Cluster {
             millis: 1 << 40,
             sent,
         };
-        nodes.for_each(|id| cluster.log.record(id, 1, observe::node_start(id, "x", 1)));
+        (1..=3).for_each(|id| cluster.log.record(id, 1, observe::node_start(id, "x", 1)));
         cluster.start_app(2);
         cluster.run(60);
         cluster
@@ -376,21 +371,6 @@ fn a_move_explains_only_its_own_route() {
         story.last().unwrap(),
         "app shop has moved from node b to node c: the requested move has failed"
     );
-}
-
-/// Regression: a node of 0.4.0 doesn't record its stop, so its upgrade was reported as a failover.
-#[test]
-fn an_earlier_version_is_reported_only_if_it_stays_down() {
-    for (seconds, expected) in [(6, &[][..]), (24, &["the cluster is degraded", "the cluster has recovered"])]
-    {
-        let mut cluster = Cluster::with_events_of(1..=2);
-        cluster.members[2]["reachable"] = json!(false);
-        cluster.start_app(1);
-        cluster.run(seconds);
-        cluster.members[2]["reachable"] = json!(true);
-        cluster.run(600);
-        assert_eq!(cluster.sent, expected);
-    }
 }
 
 /// Regression: a failover that was still to be reported took the headline of the recovery.

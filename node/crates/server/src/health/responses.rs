@@ -1,6 +1,6 @@
 //! The responses of `/nodes` and `/status`, as the node writes them and commands read them.
 //!
-//! Released keys keep their names and types. A key that an earlier version lacks has a default that doesn't mean
+//! Released keys keep their names and types. A key that the previous release lacks has a default that doesn't mean
 //! healthy.
 
 use super::HealthVerdict;
@@ -26,7 +26,7 @@ pub struct MemberList {
     /// The apps that they run.
     #[serde(default)]
     pub apps: Vec<AppStatus>,
-    /// The apps' jobs. Versions up to 0.6.0 send none.
+    /// The apps' jobs.
     #[serde(default)]
     pub jobs: Vec<JobStatus>,
     /// `None` from earlier versions.

@@ -34,7 +34,7 @@ const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout for a voter to report its silence, in addition to two round trips.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a request waits for its runner's first report. Runners up to 0.2.0 send none.
+/// How long a request waits for its runner's first report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed attempt.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -113,9 +113,6 @@ pub(crate) async fn serve(
         _ if vacancy.has_expired && node.claims.holds_app(app) && is_sole_voter(node) => true,
         Some(target) => target != who.node,
         None if awaited.iter().any(|holder| node.raft_status().peers.contains_key(holder)) => true,
-        // That version never says that it is impaired, as it is once the app's files are converted. So no other node
-        // may have to wait for it.
-        None if node.profile(who.node).is_some_and(|profile| profile.version.starts_with("0.3.")) => false,
         None => node.claims.table(term).must_yield(app, who.node, rank, now),
     };
     if must_wait {
@@ -329,8 +326,7 @@ impl Claim {
                         applied = wait_applied(number);
                     }
                     if matches!(*self.state.borrow(), ClaimState::StandsBy { .. }) {
-                        // The app starts once this node has everything that was written before. Earlier versions of
-                        // `quire run` don't ask for that themselves.
+                        // The app starts once this node has everything that was written before.
                         if timeout(RENEW_INTERVAL, &mut applied).await.is_err() {
                             continue;
                         }

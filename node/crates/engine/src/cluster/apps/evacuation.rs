@@ -90,7 +90,7 @@ fn has_writable_disk(member: &MemberReport) -> bool {
 }
 
 fn can_take_over(member: &MemberReport, active: &RunReport) -> bool {
-    // Versions up to 0.4.0 and some file systems report no size.
+    // Some file systems report no size.
     if member.disk.is_some_and(|disk| disk.free_bytes < MIN_STANDBY_BYTES) {
         return false;
     }
@@ -102,8 +102,7 @@ fn can_take_over(member: &MemberReport, active: &RunReport) -> bool {
 /// Before a shutdown: returns once the apps have left.
 pub async fn run(node: &Arc<Node>) {
     node.claims.set_evacuating();
-    // Runners of 0.3.0 and earlier know no moves.
-    let runs = node.apps.connected(|run| run.single && run.version.is_some());
+    let runs = node.apps.connected(|run| run.single);
     join_all(runs.iter().map(|run| hand_over(node, &run.app))).await;
 }
 

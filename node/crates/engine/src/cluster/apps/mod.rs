@@ -1,5 +1,5 @@
 //! Keeps the apps' records ([`quire_node_apps::record`]). Each node declares its own runners to the leader,
-//! whenever their reports differ from the record. A leader of 0.3.0 or earlier refuses that, so nothing is recorded.
+//! whenever their reports differ from the record.
 //!
 //! [`claims`] decides where an app runs, and [`moves`] changes that on request. `node::apps` holds the state of all three.
 
@@ -11,7 +11,6 @@ pub mod revert;
 
 use super::client::{LeaderError, ServeLocally as _, attempt, call, call_leader};
 use super::message::{AppRequest, PeerRequest, PeerResponse};
-use super::report;
 use crate::node::{Node, pending_imports};
 use crate::runtime::clock;
 use futures_util::future::join_all;
@@ -323,7 +322,7 @@ pub(crate) async fn find_conflict(node: &Arc<Node>, run: &RunReport, check: &Nam
     ))
 }
 
-/// Whether an app has a claim or files, as it may without a record: under 0.3.0, or after a restore.
+/// Whether an app has a claim or files, as it may without a record: after a restore, or an upgrade from 0.3.0.
 async fn has_traces(node: &Arc<Node>, app: &str) -> bool {
     let run = RunReport { app: app.to_owned(), ..RunReport::default() };
     node.registry().id_of(&format!("{app}{FILES_SUFFIX}")).is_some()
@@ -346,11 +345,6 @@ pub(super) async fn fetch(node: &Arc<Node>, id: NodeId) -> Option<NodeApps> {
     }
     match call(node, id, &PeerRequest::Apps, request_timeout(node, Some(id))).await {
         PeerResponse::Apps(apps) => Some(*apps),
-        // An earlier version has them in its report.
-        PeerResponse::Refused(_) => {
-            let mut report = report::fetch(node, id, None, request_timeout(node, Some(id))).await.ok()?;
-            serde_json::from_value(report.get_mut("apps")?.take()).ok()
-        }
         _ => None,
     }
 }

@@ -43,9 +43,6 @@ async fn runners_on(node: &Arc<Node>, id: NodeId, app: &str) -> Option<AppRunner
 /// Why a member's runner can't take an app over. An app that returns to it needs only the release that it had there.
 fn obstacle(run: Option<&RunReport>, source: &RunReport, is_return: bool) -> Option<String> {
     let Some(run) = run else { return Some("no `quire run` stands by there".into()) };
-    if run.version.is_none() {
-        return Some("its node or its `quire run` is of an earlier version".into());
-    }
     if !run.is_ready_standby(&source.data) {
         return run.obstacle(&source.data).or(Some("its `quire run` is starting or stopping".into()));
     }
@@ -78,11 +75,10 @@ pub(super) async fn begin(
     }
     let holder = node.claims.table(term).holder(app, clock::now());
     let (from, _) = holder.ok_or_else(|| PeerResponse::Unavailable(format!("{app} runs on no node")))?;
-    let source = runners_on(node, from, app).await;
-    let source = source.filter(|source| source.primary.version.is_some()).ok_or_else(|| {
+    let source = runners_on(node, from, app).await.ok_or_else(|| {
         let holder = node.label(from);
         PeerResponse::Unavailable(format!(
-            "{app} runs on node {holder}, whose node or `quire run` doesn't respond, or is of an earlier version"
+            "{app} runs on node {holder}, whose node or `quire run` doesn't respond"
         ))
     })?;
     let replaced = record.last_move.as_ref().filter(|last| last.target().is_some());
@@ -142,7 +138,7 @@ pub(crate) async fn request_trial(node: &Arc<Node>, run: &RunReport) {
     if run.trial != Some(ReleaseTrial::Due) || !run.phase.is_some_and(AppPhase::stands_by) {
         return;
     }
-    // A leader up to 0.6.0 would check neither.
+    // The leader checks both too; this saves it the requests.
     let Some(record) = node.app_record(&run.app) else { return };
     if record.has_passed_release(run) || record.claimant().is_some() {
         return;

@@ -186,5 +186,4 @@ mod tests {
         log.skip(at(30)).unwrap();
         assert!(read(2, &[2, 52]).unwrap_err().contains("the log has no command at entry 2"));
     }
-
 }
