@@ -4,6 +4,7 @@
 use crate::markdown::Page;
 use quire_tests::{package_file, programs};
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::process::Command;
 
 /// Flags of other programs that the manual mentions without their command.
@@ -17,6 +18,7 @@ const FOREIGN_FLAGS: &[&str] = &[
     "--pair",                 // the chaos binary
     "--pgo",                  // packaging/release
     "--tabs",                 // the shell's .import
+    "--upgrade",              // the chaos binary
     "--wipes",                // the chaos binary
 ];
 
@@ -77,21 +79,45 @@ impl Help {
 
     /// Checks each `quire` command in a line of code, and returns a message for each wrong one.
     fn check_line(&self, line: &str) -> Vec<String> {
-        let mut errors = Vec::new();
-        // To systemctl, `quire` is a unit.
-        for words in commands(line).iter().filter(|words| words.first().is_none_or(|it| it != "systemctl")) {
-            for (position, word) in words.iter().enumerate() {
-                let arguments = &words[position + 1..];
-                // Within another command, `quire` before a flag is the user or the group of that name.
-                let is_program = (word == "quire" || word.ends_with("/quire"))
-                    && (position == 0 || arguments.first().is_some_and(|next| is_name(next)));
-                if is_program && let Err(error) = self.check(arguments) {
-                    errors.push(format!("{error} in `{}`", words[position..].join(" ")));
-                }
+        let check = |words: &Vec<String>| {
+            self.check(&words[1..]).err().map(|error| format!("{error} in `{}`", words.join(" ")))
+        };
+        invocations(line).iter().filter_map(check).collect()
+    }
+}
+
+/// The words of each `quire` command in a line of code, from the program's name on.
+pub(crate) fn invocations(line: &str) -> Vec<Vec<String>> {
+    let mut found = Vec::new();
+    // To systemctl, `quire` is a unit.
+    for words in commands(line).iter().filter(|words| words.first().is_none_or(|it| it != "systemctl")) {
+        for (position, word) in words.iter().enumerate() {
+            // Within another command, `quire` before a flag is the user or the group of that name.
+            let is_program = (word == "quire" || word.ends_with("/quire"))
+                && (position == 0 || words.get(position + 1).is_some_and(|next| is_name(next)));
+            if is_program {
+                found.push(words[position..].to_vec());
             }
         }
-        errors
     }
+    found
+}
+
+/// The lines of a page's code blocks, and its spans.
+pub(crate) fn code_lines(page: &Page) -> Vec<String> {
+    let mut lines = page.spans.clone();
+    // A `text` block is a diagram or output.
+    for block in page.blocks.iter().filter(|block| block.language != "text") {
+        lines.extend(block.text.replace("\\\n", " ").lines().map(str::to_owned));
+    }
+    lines
+}
+
+/// The flags that a page mentions without their command, which may belong to any.
+pub(crate) fn bare_flags(page: &Page) -> impl Iterator<Item = &str> {
+    let spans = page.spans.iter().filter(|span| span.starts_with("--"));
+    let flags = spans.flat_map(|span| span.split(' ').take_while(|word| *word != "--").filter_map(flag_name));
+    flags.filter(|flag| !FOREIGN_FLAGS.contains(flag))
 }
 
 /// Whether a word has the form of a command's or a flag's name.
@@ -130,11 +156,11 @@ fn commands(line: &str) -> Vec<Vec<String>> {
     commands
 }
 
-fn pages() -> Vec<String> {
-    let mut pages = vec!["README.md".to_owned(), "tests/README.md".to_owned()];
+/// The paths of the manual's pages, in the checkout at `root`.
+pub(crate) fn pages(root: &Path) -> Vec<String> {
+    let mut pages = vec!["README.md".to_owned()];
     for folder in ["docs", "docs/guides", "docs/reference", "docs/internals"] {
-        let names =
-            package_file("..").join(folder).read_dir().unwrap().map(|entry| entry.unwrap().file_name());
+        let names = root.join(folder).read_dir().unwrap().map(|entry| entry.unwrap().file_name());
         pages.extend(
             names.map(|name| format!("{folder}/{}", name.display())).filter(|it| it.ends_with(".md")),
         );
@@ -146,25 +172,12 @@ fn pages() -> Vec<String> {
 fn the_manual_uses_only_existing_commands_and_flags() {
     let help = Help::read(&[]);
     let mut errors = Vec::new();
-    for path in pages() {
+    for path in pages(&package_file("..")).into_iter().chain(["tests/README.md".into()]) {
         let page = Page::read(&path);
         let mut report = |error: String| errors.push(format!("{path}: {error}"));
-        for block in &page.blocks {
-            // A `text` block is a diagram or output.
-            if block.language != "text" {
-                let text = block.text.replace("\\\n", " ");
-                text.lines().flat_map(|line| help.check_line(line)).for_each(&mut report);
-            }
-        }
-        for span in &page.spans {
-            help.check_line(span).into_iter().for_each(&mut report);
-            // A flag without its command may belong to any command.
-            if span.starts_with("--") {
-                let flags = span.split(' ').take_while(|word| *word != "--").filter_map(flag_name);
-                flags
-                    .filter(|flag| !help.has_flag_anywhere(flag) && !FOREIGN_FLAGS.contains(flag))
-                    .for_each(|flag| report(format!("no command has the flag {flag}")));
-            }
+        code_lines(&page).iter().flat_map(|line| help.check_line(line)).for_each(&mut report);
+        for flag in bare_flags(&page).filter(|flag| !help.has_flag_anywhere(flag)) {
+            report(format!("no command has the flag {flag}"));
         }
     }
     errors.sort();

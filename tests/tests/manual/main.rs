@@ -9,5 +9,6 @@ mod guarantees;
 mod machine;
 mod markdown;
 mod operations;
+mod previous_release;
 mod tables;
 mod wait_loops;

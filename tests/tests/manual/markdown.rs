@@ -30,7 +30,7 @@ impl Page {
         Page::parse(&std::fs::read_to_string(package_file("..").join(path)).unwrap())
     }
 
-    fn parse(text: &str) -> Page {
+    pub(crate) fn parse(text: &str) -> Page {
         let (mut blocks, mut prose) = (Vec::new(), String::new());
         let (mut lines, mut heading) = (text.lines(), "");
         while let Some(line) = lines.next() {
