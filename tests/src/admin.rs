@@ -1,12 +1,13 @@
 //! The command line.
 
+use crate::deadline::OutputInTime as _;
 use crate::programs;
 use serde_json::Value;
 use std::process::{Command, Output};
 
 /// Runs `quire` with these arguments.
 pub fn quire(args: &[&str]) -> Output {
-    Command::new(&programs().quire).args(args).output().unwrap()
+    Command::new(&programs().quire).args(args).output_in_time().unwrap()
 }
 
 /// Runs `quire`, which must succeed, and returns what it prints as JSON.

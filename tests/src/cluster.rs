@@ -1,10 +1,12 @@
 //! Clusters of real nodes, each in a directory of its own, and the check that all replicas are identical.
 
+use crate::deadline::process_timeout;
 use crate::hosts::{rows, uri};
 use crate::http::request;
 use crate::{programs, scaled_timeout};
 use anyhow::ensure;
 use nix::libc::SIGTERM;
+use nix::sys::signal::Signal;
 use quire_node::cli::host;
 use quire_node::cli::local::{LocalCluster, LocalNode};
 use quire_node::cli::verify::verify;
@@ -183,7 +185,8 @@ impl TestCluster {
     /// Stops a node with SIGTERM, and requires a clean shutdown.
     pub fn stop(&mut self, id: u64) {
         self.wait_stoppable(id);
-        let status = self.cluster.stop(id).unwrap();
+        self.node(id).signal(Signal::SIGTERM).unwrap();
+        let status = self.cluster.wait_exit(id, process_timeout()).unwrap();
         assert!(status.success(), "node {id}: {status}\n{}", self.cluster.logs(15));
     }
 

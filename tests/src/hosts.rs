@@ -5,6 +5,7 @@
 //! run `host.py` and exchange JSON lines. Every response has a timeout. If a host is not installed, its test prints
 //! why it is skipped; with `CI=true` it fails.
 
+use crate::deadline::{OutputInTime as _, WaitInTime as _};
 pub use crate::skip::skip;
 use crate::{programs, scaled_timeout};
 use serde_json::{Value, json};
@@ -13,7 +14,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::sync::mpsc::{Receiver, channel};
 
 /// A program that hosts SQLite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,7 +119,7 @@ fn sqlite3(
     let mut command = Command::new(Program::Cli.path());
     command.envs(environment.iter().cloned());
     command.args(["-batch", "-bail"]).args(flags).arg(database).arg(sql);
-    let output = command.stdin(Stdio::null()).output();
+    let output = command.output_in_time();
     let output = output.map_err(|error| SqlError(error.to_string()))?;
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).trim_end().to_owned();
     if output.status.success() { Ok(text(output.stdout)) } else { Err(SqlError(text(output.stderr))) }
@@ -308,9 +309,8 @@ impl Host {
     /// Shuts the host down cleanly, so that it closes its databases.
     pub fn close(mut self) {
         drop(self.stdin.take());
-        while self.lines.recv_timeout(scaled_timeout()) != Err(RecvTimeoutError::Disconnected) {}
         // Accept any exit code: the shell's also reflects errors that the test provoked.
-        let status = self.child.wait().unwrap();
+        let status = self.child.wait_in_time().unwrap();
         assert!(status.code().is_some(), "{:?} crashed at its end: {status}", self.program);
     }
 }

@@ -11,6 +11,7 @@ pub mod breakpoint;
 pub mod chaos;
 pub mod cluster;
 pub mod crash;
+pub mod deadline;
 pub mod feed;
 pub mod hosts;
 pub mod http;

@@ -1,5 +1,6 @@
 //! A command at a terminal of its own.
 
+use crate::deadline::WaitInTime as _;
 use crate::scaled_timeout;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::fs::File;
@@ -55,7 +56,7 @@ impl Terminal {
     /// Waits for the end. Returns whether the command succeeded, and the output since the last answer.
     pub fn finish(mut self) -> (bool, String) {
         while self.read() {}
-        (self.child.wait().unwrap().success(), self.text())
+        (self.child.wait_in_time().unwrap().success(), self.text())
     }
 }
 

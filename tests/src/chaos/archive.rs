@@ -8,6 +8,7 @@ use super::nodes::Nodes;
 use super::run::Shared;
 use super::store::Store;
 use super::workload::{BANK, MAIN};
+use crate::deadline::OutputInTime as _;
 use crate::hosts::rows;
 use crate::wait;
 use anyhow::{Context as _, ensure};
@@ -139,7 +140,7 @@ pub fn wait_archived(nodes: &Nodes, entry: u64) -> anyhow::Result<()> {
 fn restore(store: &Store, database: &str, at: &str, out: &Path) -> anyhow::Result<()> {
     let mut command = Command::new(&crate::programs().quire);
     command.args(["restore", "--from", &store.url(), "--db", database, "--at", at]);
-    let done = command.arg("--force").arg(out).envs(store.environment()).output()?;
+    let done = command.arg("--force").arg(out).envs(store.environment()).output_in_time()?;
     ensure!(done.status.success(), "{database} at {at}: {}", String::from_utf8_lossy(&done.stderr));
     Ok(())
 }

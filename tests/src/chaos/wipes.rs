@@ -28,6 +28,7 @@ pub use faults::Fault;
 
 use super::run::{Config, run_on_own_thread};
 use super::store::Store;
+use crate::deadline::OutputInTime as _;
 use crate::hosts::rows;
 use crate::http::request;
 use crate::{StopOnDrop, programs, retry, wait};
@@ -418,7 +419,7 @@ impl Run<'_> {
         let out = self.dir.join("restored.db");
         let mut command = Command::new(&programs().quire);
         command.args(["restore", "--from", url, "--db", name, "--force"]).args(flags).arg(&out);
-        let done = command.envs(self.site.store.environment()).output()?;
+        let done = command.envs(self.site.store.environment()).output_in_time()?;
         if !done.status.success() {
             return Ok(Err(anyhow::anyhow!("{}", String::from_utf8_lossy(&done.stderr))));
         }

@@ -16,6 +16,7 @@ use super::loss::DataLoss;
 use super::recorder::{self, Machine};
 use crate::chaos::clients::Endpoint;
 use crate::cluster::{Members as _, create, unique_loopback_address};
+use crate::deadline::OutputInTime as _;
 use crate::feed::Lines;
 use crate::hosts::{rows, stock_in};
 use crate::http::request;
@@ -535,7 +536,8 @@ fn interrupted_checkpoint(log: &str, database: &str) -> Option<u64> {
 
 /// Whether the checkpoint up to `target` is yet to be completed.
 fn is_checkpoint_incomplete(database: &Path, target: u64) -> anyhow::Result<bool> {
-    let inspected = Command::new(&crate::programs().quire).args(["inspect", "db"]).arg(database).output()?;
+    let inspected =
+        Command::new(&crate::programs().quire).args(["inspect", "db"]).arg(database).output_in_time()?;
     let had_begun = format!("a checkpoint up to entry {target} had begun");
     Ok(String::from_utf8_lossy(&inspected.stdout).contains(&had_begun))
 }

@@ -5,6 +5,7 @@ use crate::admin::quire_json;
 use crate::chaos::disk::{self, Disk};
 use crate::chaos::store::Store;
 use crate::cluster::unique_loopback_address;
+use crate::deadline::OutputInTime as _;
 use crate::{poll, programs, retry, scaled_timeout};
 use anyhow::{Context as _, ensure};
 use nix::sys::signal::Signal;
@@ -298,7 +299,7 @@ impl<'a> Site<'a> {
     pub(super) fn command(&self, args: &[&str]) -> anyhow::Result<String> {
         let mut command = Command::new(&programs().quire);
         command.args(args).args(["--http-addr", &self.leader()?.machine.http()]);
-        let done = command.envs(self.store.environment()).output()?;
+        let done = command.envs(self.store.environment()).output_in_time()?;
         let printed = [&done.stdout[..], &done.stderr].concat();
         ensure!(done.status.success(), "quire {args:?}: {}", String::from_utf8_lossy(&printed));
         Ok(String::from_utf8(done.stdout)?)

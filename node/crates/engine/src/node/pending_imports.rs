@@ -59,6 +59,7 @@ fn lock_on(bytes: Range<i64>, kind: libc::c_int) -> libc::flock {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::{Duration, Instant};
 
     #[test]
     fn an_import_is_listed_for_as_long_as_it_is_announced() {
@@ -73,9 +74,10 @@ mod tests {
         assert_eq!(listed(), [0, 7, 8, u32::MAX]);
         announced.truncate(2);
         // A child that another test is starting has the descriptors until it executes its program.
+        let deadline = Instant::now() + Duration::from_secs(60);
         while listed() != [8, u32::MAX] {
-            assert!(listed().contains(&8));
-            std::thread::yield_now();
+            assert!(listed().contains(&8) && Instant::now() < deadline, "{:?}", listed());
+            std::thread::sleep(Duration::from_millis(1));
         }
     }
 }
