@@ -6,6 +6,8 @@ mod golden;
 mod ignored;
 mod open;
 mod roles;
+#[path = "../../../../tests/src/skip.rs"]
+mod skip;
 
 use super::acl;
 use super::attributes::Accounts;

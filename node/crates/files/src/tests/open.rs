@@ -1,5 +1,6 @@
 //! Files that stay open or mapped across flushes.
 
+use super::skip::skip;
 use super::{BLOCK, HeldFile, Pair, bytes, hold_open};
 use crate::attributes::Accounts;
 use crate::content::Consistency;
@@ -449,6 +450,11 @@ fn a_file_that_was_rewritten_gets_no_lease_after_a_read() {
 #[test]
 fn only_a_file_that_is_read_repeatedly_is_checked_by_later_flushes() {
     let mut pair = Pair::new();
+    if !pair.is_write_protecting() {
+        return skip(
+            "the temporary directory isn't on ext4, XFS, Btrfs or F2FS; TMPDIR may name one that is",
+        );
+    }
     pair.set_lease_delay(Duration::MAX);
     let names = Vec::from_iter((0..20).map(|number| number.to_string()));
     names.iter().for_each(|name| fs::write(pair.path(name), "content").unwrap());
@@ -460,8 +466,7 @@ fn only_a_file_that_is_read_repeatedly_is_checked_by_later_flushes() {
             assert!(pair.store.is_flushed(&pair.active, Instant::now()));
         }
     }
-    let expected = Vec::from_iter(pair.is_write_protecting().then(|| PathBuf::from("0")));
-    assert_eq!(pair.store.watchers[0].open.clear(), expected);
+    assert_eq!(pair.store.watchers[0].open.clear(), [PathBuf::from("0")]);
 }
 
 /// Regression: a flush read events until there were none, which took seconds.
