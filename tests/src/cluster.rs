@@ -116,6 +116,8 @@ impl Members for LocalCluster {
 }
 
 /// A cluster in a temporary directory. An operation that fails or takes longer than [`scaled_timeout`] fails the test.
+///
+/// Its actions return in a settled state. A test of the moments before that calls those of [`LocalCluster`].
 #[derive(Debug)]
 pub struct TestCluster {
     /// The nodes.
@@ -142,10 +144,10 @@ impl TestCluster {
         TestCluster { cluster, dir }
     }
 
-    /// Starts such nodes, and waits until all of them vote.
+    /// Starts such nodes, as [`TestCluster::start_all`] does.
     pub fn start(count: u64, flags: &[&str]) -> TestCluster {
         let mut test = TestCluster::prepare(count, flags);
-        test.cluster.start().unwrap();
+        test.start_all();
         test
     }
 
@@ -166,9 +168,23 @@ impl TestCluster {
         self.cluster.node_mut(id).unwrap()
     }
 
-    /// Starts a node, for the first time or again.
+    /// Starts the prepared nodes. Returns once all vote, have finished joining, and have stored the names of their flags.
+    pub fn start_all(&mut self) {
+        self.cluster.start().unwrap();
+        let nodes = &self.cluster.nodes;
+        self.wait("all nodes to finish joining", || {
+            nodes.iter().all(|node| node.store()["phase"] == "member")
+        });
+        if nodes.iter().flat_map(|node| &node.flags).any(|flag| flag == "--node-name") {
+            self.wait_names_stored();
+        }
+    }
+
+    /// Starts a node, for the first time or again. Returns once it listens, commands find it, and SIGTERM stops it
+    /// cleanly; or once it has ended. It needn't have a leader.
     pub fn start_node(&mut self, id: u64) {
         self.cluster.start_node(id).unwrap();
+        self.wait_started(id);
     }
 
     /// Starts a node that kills itself at the fault point, if one is given.
@@ -184,20 +200,20 @@ impl TestCluster {
 
     /// Stops a node with SIGTERM, and requires a clean shutdown.
     pub fn stop(&mut self, id: u64) {
-        self.wait_stoppable(id);
+        self.wait_started(id);
         self.node(id).signal(Signal::SIGTERM).unwrap();
         let status = self.cluster.wait_exit(id, process_timeout()).unwrap();
         assert!(status.success(), "node {id}: {status}\n{}", self.cluster.logs(15));
     }
 
-    /// Waits until a node handles SIGTERM, or has ended. While it opens its files, the signal ends it at once.
-    pub fn wait_stoppable(&self, id: u64) {
+    /// Waits until a node handles SIGTERM, which is the last step of its start, or has ended, or is at a breakpoint.
+    fn wait_started(&self, id: u64) {
         let path = format!("/proc/{}/status", self.node(id).pid().expect("a running node"));
-        self.wait(&format!("node {id} to handle SIGTERM"), || {
+        self.wait(&format!("node {id} to start"), || {
             let status = std::fs::read_to_string(&path).unwrap();
             let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).unwrap().trim();
             let caught = u64::from_str_radix(field("SigCgt:"), 16).unwrap();
-            caught & (1 << (SIGTERM - 1)) != 0 || field("State:").starts_with('Z')
+            caught & (1 << (SIGTERM - 1)) != 0 || field("State:").starts_with(['Z', 'T'])
         });
     }
 

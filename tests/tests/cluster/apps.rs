@@ -13,6 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::cluster::{TestCluster, unique_loopback_address};
 use quire_tests::crash::have_app;
+use quire_tests::deadline::WaitInTime as _;
 use quire_tests::hosts::stock;
 use quire_tests::http::{self, get};
 use quire_tests::standby::Standby;
@@ -33,6 +34,8 @@ const IDLE: &[&str] = &["sleep", "600"];
 const DRAIN_IDLE_TIME: Duration = Duration::from_secs(1);
 const RECONNECT_DELAY: Duration = Duration::from_millis(10);
 
+/// Nodes, each with a `quire run`. `start`, `end` and `interrupt` return in a settled state. `launch` and `end_unsettled`
+/// are for faults, and for the moments in between.
 struct Site {
     commands: BTreeMap<u64, Standby>,
     test: TestCluster,
@@ -63,36 +66,94 @@ impl Site {
         Standby::with_flags(&programs().quire, self.test.node(node), flags, app)
     }
 
-    fn start(&mut self, node: u64, flags: &[&str], app: &[&str]) {
+    /// Starts a node's command, and returns at once.
+    fn launch(&mut self, node: u64, flags: &[&str], app: &[&str]) {
         self.commands.insert(node, self.spawn(node, flags, app));
     }
 
-    /// Starts `tests/apps/python/web.py` as the app `web`.
+    /// Starts a node's command. Returns once it runs the app or is a ready standby, and the status is healthy.
+    fn start(&mut self, node: u64, flags: &[&str], app: &[&str]) {
+        self.launch(node, flags, app);
+        self.wait_settled(node);
+    }
+
+    fn wait_settled(&self, node: u64) {
+        let id = json!(node.to_string());
+        let settled = retry(|| {
+            let status = self.status_json();
+            let (verdict, app) = (&status["verdict"], &status["apps"][0]);
+            let is_running = app["node"] == id && app["state"] == "running";
+            let is_ready = app["ready"].as_array().is_some_and(|ready| ready.contains(&id));
+            ensure!(verdict["level"] == "ok" && (is_running || is_ready), "{verdict}\n{app}");
+            Ok(())
+        });
+        settled.unwrap_or_else(|error| panic!("node {node} hasn't settled: {error}\n{}", self.printed()));
+    }
+
+    /// Waits until the app's start has passed on a node. Without a health check, that is seconds after it is running.
+    fn wait_passed(&self, node: u64, app: &str) {
+        self.wait("the start to pass", || {
+            self.test.node(node).dir.join(format!("db/.{app}.passed")).exists()
+        });
+    }
+
+    /// Null if the first node doesn't respond.
+    fn status_json(&self) -> Value {
+        let output = quire(&["status", "--json", "--http-addr", &self.test.node(1).http]);
+        serde_json::from_slice(&output.stdout).unwrap_or_default()
+    }
+
     fn start_web(&mut self, node: u64, flags: &[&str]) {
+        self.launch_web(node, flags);
+        self.wait_settled(node);
+    }
+
+    /// Launches `tests/apps/python/web.py` as the app `web`.
+    fn launch_web(&mut self, node: u64, flags: &[&str]) {
         let (listen, address) = (self.listen(node), format!("{}:{}", self.ip, 8000 + node));
         let own =
             ["--single", "--app", "web", "--db", "app.db", "--health", "/", "--client-address", "headers"];
         let flags = [&own, &["--listen", &listen, "--app-addr", &address][..], flags].concat();
         let script = ProgramGroup("apps").source("python/web.py");
-        self.start(
+        self.launch(
             node,
             &flags,
             &["/usr/bin/python3", script.to_str().unwrap(), &node.to_string(), &address],
         );
     }
 
+    /// Ends a node's command. If it ran the app beside a ready standby, returns once another node has the claim.
     fn end(&mut self, node: u64, signal: Signal) {
+        self.hand_over(node, |site| site.end_unsettled(node, signal));
+    }
+
+    /// Returns with the command's exit, when a quick restart could still get the claim back.
+    fn end_unsettled(&mut self, node: u64, signal: Signal) {
         let mut command = self.commands.remove(&node).unwrap();
         kill(command.pid(), signal).unwrap();
-        command.child.wait().unwrap();
+        command.child.wait_in_time().unwrap();
     }
 
     /// Ends a command as Ctrl-C does. A SIGINT from this process, its parent, would be a service manager's.
     fn interrupt(&mut self, node: u64) {
-        let mut command = self.commands.remove(&node).unwrap();
-        let script = format!("kill -INT {}", command.pid());
-        assert!(Command::new("sh").args(["-c", &script]).status().unwrap().success());
-        command.child.wait().unwrap();
+        self.hand_over(node, |site| {
+            let mut command = site.commands.remove(&node).unwrap();
+            let script = format!("kill -INT {}", command.pid());
+            assert!(Command::new("sh").args(["-c", &script]).status().unwrap().success());
+            command.child.wait_in_time().unwrap();
+        });
+    }
+
+    fn hand_over(&mut self, node: u64, end: impl FnOnce(&mut Site)) {
+        let (id, before) = (node.to_string(), self.status_json());
+        let app = &before["apps"][0];
+        let has_standby = app["ready"].as_array().is_some_and(|ready| ready.iter().any(|it| *it != id));
+        end(self);
+        if app["node"] == id && has_standby {
+            self.wait("the takeover", || {
+                self.status_json()["apps"][0]["node"].as_str().is_some_and(|it| it != id)
+            });
+        }
     }
 
     fn printed(&self) -> String {
@@ -157,10 +218,9 @@ impl Site {
     fn with_web() -> Site {
         let mut site = Site::new(3);
         site.start_web(1, &[]);
-        site.expect("ok", "", json!({ "state": "running", "node": "1" }));
-        site.start_web(2, &[]);
+        site.launch_web(2, &[]);
         site.start_web(3, &[]);
-        site.expect("ok", "", json!({ "ready": ["2", "3"] }));
+        site.wait_settled(2);
         site
     }
 }
@@ -170,7 +230,7 @@ impl Site {
 fn an_app_that_does_not_listen_or_has_lost_its_link_is_a_fault_until_that_is_repaired() {
     let mut site = Site::new(1);
     let (listen, address) = (site.listen(1), format!("{}:8001", site.ip));
-    site.start(1, &["--single=web", "--db", "app.db", "--listen", &listen, "--app-addr", &address], IDLE);
+    site.launch(1, &["--single=web", "--db", "app.db", "--listen", &listen, "--app-addr", &address], IDLE);
     let app = site.expect("warning", "nothing listens at --app-addr", json!({ "state": "running" }));
     let listener = std::net::TcpListener::bind(&address).unwrap();
     site.expect("ok", "healthy", json!({ "since": app["since"], "exits": [] }));
@@ -212,7 +272,7 @@ while True:
     }
     let mut site = Site::new(1);
     stock(&site.file(1, "app.db"), "CREATE TABLE t(n)").unwrap();
-    site.start(1, &["--app", "shop", "--supervise", "--db", "app.db"], &["/usr/bin/python3", "-c", APP]);
+    site.launch(1, &["--app", "shop", "--supervise", "--db", "app.db"], &["/usr/bin/python3", "-c", APP]);
     let app = site.expect("degraded", "writes of app shop may fail", json!({}));
     assert!(app["faults"][0]["problem"].as_str().unwrap().contains("must stay in WAL mode"), "{app}");
     fs::write(site.file(1, "repaired"), "").unwrap();
@@ -236,7 +296,7 @@ time.sleep(600)
     }
     let mut site = Site::new(1);
     stock(&site.file(1, "app.db"), "CREATE TABLE t(n)").unwrap();
-    site.start(1, &["--app", "shop", "--db", "app.db"], &["/usr/bin/python3", "-c", APP]);
+    site.launch(1, &["--app", "shop", "--db", "app.db"], &["/usr/bin/python3", "-c", APP]);
     let app = site.expect("degraded", "writes of app shop may fail", json!({}));
     fs::write(site.file(1, "end"), "").unwrap();
     site.expect("ok", "writes work", json!({ "since": app["since"] }));
@@ -260,7 +320,7 @@ time.sleep(3600)
     }
     let mut site = Site::new(1);
     stock(&site.file(1, "app.db"), "CREATE TABLE t(n)").unwrap();
-    site.start(1, &["--app", "shop", "--supervise", "--db", "app.db"], &["/usr/bin/python3", "-c", APP]);
+    site.launch(1, &["--app", "shop", "--supervise", "--db", "app.db"], &["/usr/bin/python3", "-c", APP]);
     site.wait("the refusal", || site.commands[&1].stderr_text().contains("must stay in WAL mode"));
     // This fault is in a later report than the refusal.
     let (link, aside) = (site.file(1, "app.db"), site.file(1, "link"));
@@ -280,9 +340,7 @@ fn a_standby_that_cannot_forward_is_a_fault_until_it_can() {
     };
     let _app = std::net::TcpListener::bind((site.ip, 8000)).unwrap();
     start(&mut site, 1);
-    site.expect("ok", "", json!({ "state": "running", "node": "1" }));
     start(&mut site, 2);
-    site.expect("ok", "", json!({ "ready": ["2"] }));
     // Without descriptors the active proxy accepts nothing, and its queue fills up.
     let pid = site.commands[&1].pid().to_string();
     let set_limit = |limit: &str| {
@@ -316,7 +374,7 @@ fn a_service_is_missed_until_it_retires_or_is_removed() {
     let mut site = Site::new(3);
     let flags = ["--app", "shop"];
     for node in [1, 2] {
-        site.start(node, &flags, IDLE);
+        site.launch(node, &flags, IDLE);
     }
     site.wait_metric("quire_app_running{app=\"shop\"} 2");
     site.end(2, Signal::SIGTERM);
@@ -327,9 +385,12 @@ fn a_service_is_missed_until_it_retires_or_is_removed() {
     site.wait_metric("quire_app_running{app=\"shop\"} 0");
 
     // A bad deployment on one machine, under a service manager. Its node remembers.
-    site.start(1, &flags, IDLE);
+    site.launch(1, &flags, IDLE);
     for _ in 0..3 {
-        assert_eq!(site.spawn(2, &flags, &["sh", "-c", "exit 7"]).child.wait().unwrap().code(), Some(7));
+        assert_eq!(
+            site.spawn(2, &flags, &["sh", "-c", "exit 7"]).child.wait_in_time().unwrap().code(),
+            Some(7)
+        );
     }
     site.test.stop(2);
     site.test.start_node(2);
@@ -342,12 +403,10 @@ fn a_service_is_missed_until_it_retires_or_is_removed() {
     site.end(1, Signal::SIGKILL);
     site.expect("degraded", "vanished", json!({ "state": "down" }));
     site.start(1, &flags, IDLE);
-    site.expect("ok", "", json!({ "state": "running" }));
     // The app is still expected after its manager's SIGINT.
     site.end(1, Signal::SIGINT);
     site.expect("degraded", "", json!({ "state": "down", "stopped": ["1"] }));
     site.start(1, &flags, IDLE);
-    site.expect("ok", "", json!({ "state": "running" }));
     site.interrupt(1);
     site.expect("ok", "", json!({ "name": null }));
     assert!(quire_fails(&site.app_command(&["remove", "shop"])).contains("no app is recorded as shop"));
@@ -357,7 +416,7 @@ fn a_service_is_missed_until_it_retires_or_is_removed() {
 #[test]
 fn a_stopped_app_only_warns_if_it_is_recorded_for_its_restarts() {
     let mut site = Site::new(1);
-    site.start(1, &["--restart"], IDLE);
+    site.launch(1, &["--restart"], IDLE);
     site.expect("ok", "", json!({ "state": "running", "service": true }));
     site.end(1, Signal::SIGTERM);
     site.expect("warning", "app sleep is down", json!({ "stopped": ["1"] }));
@@ -368,7 +427,6 @@ fn a_stopped_app_only_warns_if_it_is_recorded_for_its_restarts() {
     site.expect("warning", "app sleep is down", json!({ "stopped": ["1"] }));
 
     site.start(1, &["--restart"], IDLE);
-    site.expect("ok", "", json!({ "state": "running" }));
     site.end(1, Signal::SIGKILL);
     site.expect("degraded", "vanished", json!({ "state": "down" }));
 }
@@ -377,7 +435,7 @@ fn a_stopped_app_only_warns_if_it_is_recorded_for_its_restarts() {
 #[test]
 fn a_daemon_is_missed() {
     let mut site = Site::new(1);
-    site.start(
+    site.launch(
         1,
         &["--db", "shop.db", "--restart"],
         &["sh", "-c", "until test -e crash; do sleep 0.1; done &"],
@@ -390,7 +448,7 @@ fn a_daemon_is_missed() {
 #[test]
 fn a_one_off_command_only_warns_and_only_if_it_keeps_failing() {
     let site = Site::new(1);
-    let run = || site.spawn(1, &[], &["test", "-e", "fixed"]).child.wait().unwrap().success();
+    let run = || site.spawn(1, &[], &["test", "-e", "fixed"]).child.wait_in_time().unwrap().success();
     assert!(!run() && !run());
     site.expect("ok", "", json!({ "name": null }));
     assert!(!run());
@@ -407,10 +465,10 @@ fn a_name_neither_changes_by_accident_nor_is_shared() {
     let refusal = |site: &Site, node, flags: &[&str], app: &[&str]| {
         let mut command = site.spawn(node, flags, app);
         site.wait("the refusal", || command.child.try_wait().unwrap().is_some());
-        assert_eq!(command.child.wait().unwrap().code(), Some(1));
+        assert_eq!(command.child.wait_in_time().unwrap().code(), Some(1));
         command.stderr_text().lines().last().unwrap().to_owned()
     };
-    site.start(1, &["--single", "--db", "shop.db"], IDLE);
+    site.launch(1, &["--single", "--db", "shop.db"], IDLE);
     site.expect("ok", "", json!({ "name": "shop", "state": "running" }));
     let changed = ["--single", "--db", "sessions.db", "--db", "shop.db"];
     assert!(refusal(&site, 2, &changed, IDLE).contains("same app, name it with --single=shop"));
@@ -418,7 +476,7 @@ fn a_name_neither_changes_by_accident_nor_is_shared() {
     // Regression: so did a name that was added.
     let named = ["--single", "--app", "store", "--db", "shop.db"];
     assert!(refusal(&site, 2, &named, IDLE).contains("same app, name it with --single=shop"));
-    site.start(2, &[&["--single=shop"], &changed[1..]].concat(), IDLE);
+    site.launch(2, &[&["--single=shop"], &changed[1..]].concat(), IDLE);
     site.expect("warning", "database sessions", json!({ "name": "shop", "node": "1", "standby": ["2"] }));
 
     // Another program may share these databases.
@@ -430,7 +488,7 @@ fn a_name_neither_changes_by_accident_nor_is_shared() {
     site.wait("the first script", || first.dir.join("up").exists());
     assert!(refusal(&site, 1, &["--single"], &["sh", "-c", "true"]).contains("also named sh"));
     kill(first.pid(), Signal::SIGTERM).unwrap();
-    first.child.wait().unwrap();
+    first.child.wait_in_time().unwrap();
     let other_files = ["--single", "--files", "b/data"];
     assert!(refusal(&site, 1, &other_files, &["sh", "-c", "true"]).contains("already replicates"));
 
@@ -450,7 +508,7 @@ fn two_apps_keep_sharing_a_database() {
     for name in ["shop", "jobs"] {
         quire_tests::cluster::create(&site.test.cluster, name, &json!(["CREATE TABLE t(x)"])).unwrap();
     }
-    site.start(1, &["--single", "--db", "shop.db"], IDLE);
+    site.launch(1, &["--single", "--db", "shop.db"], IDLE);
     site.expect("ok", "", json!({ "name": "shop", "state": "running" }));
     let _worker = site.spawn(1, &["--single", "--db", "jobs.db", "--db", "shop.db"], &["sleep", "601"]);
     site.expect("ok", "", json!({ "name": "jobs", "state": "running" }));
@@ -482,7 +540,6 @@ fn new_apps_can_share_a_database() {
 fn a_release_in_a_new_directory_cannot_rename_its_app() {
     let mut site = Site::new(1);
     site.start(1, &["--single=shop", "--db", "app.db", "--files", "1/uploads"], &["/bin/sleep", "600"]);
-    site.expect("ok", "", json!({ "state": "running" }));
     let start = |flag| site.spawn(1, &[flag, "--db", "app.db", "--files", "2/uploads"], IDLE);
     let mut new = start("--single");
     site.wait("the refusal", || {
@@ -500,7 +557,6 @@ fn a_release_in_a_new_directory_cannot_rename_its_app() {
 fn a_new_release_can_stand_by_beside_the_old_one() {
     let mut site = Site::new(1);
     site.start(1, &["--single"], IDLE);
-    site.expect("ok", "", json!({ "state": "running" }));
     let mut new = site.spawn(1, &["--single"], &["/bin/sleep", "600"]);
     site.wait("the new release", || {
         assert_eq!(new.child.try_wait().unwrap(), None, "{}", new.stderr_text());
@@ -517,12 +573,11 @@ fn hooks_are_paired_and_their_failures_are_reported() {
     let flags =
         ["--single=ip", "--on-active", "test ! -e broken && touch address", "--on-standby", "rm -f address"];
     site.start(1, &flags, IDLE);
-    site.expect("ok", "", json!({ "state": "running" }));
     site.start(2, &flags, IDLE);
     site.end(1, Signal::SIGKILL);
     site.wait("the takeover", || site.file(2, "address").exists());
     assert!(site.file(1, "address").exists());
-    site.start(1, &flags, IDLE);
+    site.launch(1, &flags, IDLE);
     site.expect("ok", "", json!({ "node": "2", "ready": ["1"] }));
     assert!(!site.file(1, "address").exists());
 
@@ -531,7 +586,7 @@ fn hooks_are_paired_and_their_failures_are_reported() {
     let mut second = site.spawn(2, &flags, IDLE);
     site.wait("the second command", || second.stderr_text().matches("standing by").count() > before);
     kill(second.pid(), Signal::SIGINT).unwrap();
-    second.child.wait().unwrap();
+    second.child.wait_in_time().unwrap();
     assert!(site.file(2, "address").exists());
 
     // No other node does better.
@@ -551,12 +606,11 @@ fn a_late_hook_that_fails_is_not_a_lasting_fault() {
     let mut site = Site::new(2);
     let flags = ["--single=ip", "--on-standby", "false"];
     site.start(1, &["--single=ip"], IDLE);
-    site.expect("ok", "", json!({ "state": "running" }));
     let marker = site.test.node(2).dir.join("db/.ip.active");
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     for (boot, level) in [(Some("earlier"), "ok"), (Some(boot.trim()), "degraded"), (None, "ok")] {
         boot.iter().for_each(|boot| std::os::unix::fs::symlink(boot, &marker).unwrap());
-        site.start(2, &flags, IDLE);
+        site.launch(2, &flags, IDLE);
         site.expect(level, "", json!({ "ready": ["2"] }));
         assert!(!marker.is_symlink());
         site.end(2, Signal::SIGTERM);
@@ -569,7 +623,6 @@ fn a_late_hook_that_fails_is_not_a_lasting_fault() {
 fn a_frozen_command_loses_its_app() {
     let mut site = Site::new(3);
     site.start(1, &["--single"], IDLE);
-    site.expect("ok", "", json!({ "state": "running" }));
     site.start(2, &["--single"], IDLE);
     kill(site.commands[&1].pid(), Signal::SIGSTOP).unwrap();
     site.expect(
@@ -592,12 +645,11 @@ fn a_frozen_app_is_restarted_but_one_that_is_starting_is_not() {
     fs::write(starting.file(1, "slow"), "").unwrap();
     let (address, script) = (format!("{}:7000", frozen.ip), ProgramGroup("apps").source("python/web.py"));
     let flags = ["--restart", "--db", "app.db", "--health", "/", "--app-addr", &address];
-    starting.start(1, &flags, &["/usr/bin/python3", script.to_str().unwrap(), "1", &address]);
+    starting.launch(1, &flags, &["/usr/bin/python3", script.to_str().unwrap(), "1", &address]);
     let since = starting.expect("warning", "health check", json!({ "state": "starting" }))["since"].clone();
     assert!(get(&starting.test.node(1).http, "/readyz?app").body.contains("[-]app app is starting"));
 
     frozen.start_web(1, &["--restart", "--stop-timeout", "1"]);
-    frozen.expect("ok", "", json!({ "state": "running" }));
     let before = frozen.responder();
     kill(frozen.commands[&1].app()[0], Signal::SIGSTOP).unwrap();
     frozen.expect("degraded", "fails its health check: no response", json!({ "state": "unhealthy" }));
@@ -619,7 +671,6 @@ fn an_app_whose_files_can_not_be_stored_fails_its_health_check() {
     }
     let mut site = Site::new(1);
     site.start_web(1, &["--files", "data", "--restart"]);
-    site.expect("ok", "", json!({ "state": "running" }));
     let lock = "import sqlite3, sys, time\n\
                 db = sqlite3.connect(sys.argv[1], 600); db.execute('BEGIN IMMEDIATE'); open('locked', 'w')\n\
                 while True: db.execute('UPDATE roots SET claim = claim'); time.sleep(0.1)";
@@ -675,7 +726,7 @@ fn a_standby_that_lacks_a_database_is_passed_over_while_another_is_ready() {
     let mut site = Site::new(3);
     let start = |site: &mut Site, node, databases: &[&str]| {
         let flags = [&["--single=web", "--db", "app.db"], databases].concat();
-        site.start(node, &flags, &["sh", "-c", "touch started; exec sleep 3600"]);
+        site.launch(node, &flags, &["sh", "-c", "touch started; exec sleep 3600"]);
     };
     start(&mut site, 1, &["--db", "jobs.db"]);
     site.expect("ok", "", json!({ "state": "running", "node": "1" }));
@@ -708,7 +759,7 @@ fn a_standby_that_has_failed_its_rehearsal_is_passed_over() {
     let command = site.commands[&3].pid();
     kill(command, Signal::SIGSTOP).unwrap();
     site.test.kill(3);
-    site.end(3, Signal::SIGKILL);
+    site.end_unsettled(3, Signal::SIGKILL);
     site.expect("degraded", "", json!({ "state": "running", "node": "1" }));
 }
 
@@ -789,8 +840,8 @@ fn moves_and_rolling_restarts_fail_no_request() {
             assert_eq!(quire_json(&site.app_command(&["move", "web", "--to", &to]))["to"], to);
         }
         for node in (1..=3).cycle().take(restarts) {
-            site.end(node, Signal::SIGTERM);
-            site.start_web(node, &[]);
+            site.end_unsettled(node, Signal::SIGTERM);
+            site.launch_web(node, &[]);
             site.expect("ok", "", json!({ "state": "running" }));
             wait_requests(&site);
         }
@@ -809,13 +860,11 @@ fn a_command_waits_for_a_fenced_database() {
     let tables = json!(["CREATE TABLE t AS SELECT randomblob(100000) AS x"]);
     quire_tests::cluster::create(&site.test.cluster, "app", &tables).unwrap();
     quire_json(&[&["backup"], &database[..]].concat());
-    assert!(site.spawn(1, &["--db", "app.db"], &["true"]).child.wait().unwrap().success());
+    assert!(site.spawn(1, &["--db", "app.db"], &["true"]).child.wait_in_time().unwrap().success());
     http::snapshot(&http, "");
     site.test.stop(1);
     fs::File::options().write(true).open(site.test.node(1).database("app")).unwrap().set_len(4096).unwrap();
     site.test.start_node(1);
-    // A command that finds no node would start its own.
-    site.test.leader();
 
     // One path is linked already, and the other isn't.
     let mut commands =
@@ -825,7 +874,7 @@ fn a_command_waits_for_a_fenced_database() {
     }
     quire_json(&[&["restore", "--force"], &database[..]].concat());
     for command in &mut commands {
-        assert!(command.child.wait().unwrap().success(), "{}", command.stderr_text());
+        assert!(command.child.wait_in_time().unwrap().success(), "{}", command.stderr_text());
     }
 }
 
@@ -835,15 +884,10 @@ fn a_one_off_command_is_told_whether_its_files_count() {
     let mut site = Site::new(2);
     for node in [1, 2] {
         site.start(node, &["--single=site", "--files", "data"], IDLE);
-        site.expect(
-            "ok",
-            "",
-            json!({ "node": "1", "ready": if node == 1 { json!([]) } else { json!(["2"]) } }),
-        );
     }
     let [active, standby] = [1, 2].map(|node| {
         let mut command = site.spawn(node, &[], &["sh", "-c", &format!("echo x >data/from{node}")]);
-        assert!(command.child.wait().unwrap().success());
+        assert!(command.child.wait_in_time().unwrap().success());
         command.stderr_text()
     });
     assert!(!active.contains("this machine only") && !active.contains("is a standby"), "{active}");

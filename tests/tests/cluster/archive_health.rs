@@ -89,7 +89,6 @@ fn the_last_node_to_stop_leaves_nothing_unarchived() {
     (1..=3).for_each(|node| archived.test.start_node(node));
     rows += 100;
     archived.write(100);
-    (1..=3).for_each(|node| archived.test.wait_stoppable(node));
     (1..=3).for_each(|node| archived.test.node(node).signal(Signal::SIGTERM).unwrap());
     (1..=3).for_each(|node| assert!(archived.test.wait_exit(node).success()));
     assert_eq!(archived.restored(), rows);
@@ -124,7 +123,6 @@ fn shutdown_with_an_unavailable_archive_times_out_and_logs_it() {
     archived.write(10);
     let away = archived.block();
     archived.write(10);
-    archived.test.wait_stoppable(1);
     archived.test.node(1).signal(Signal::SIGTERM).unwrap();
     let signaled = std::time::Instant::now();
     assert!(archived.test.wait_exit(1).success());

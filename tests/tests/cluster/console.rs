@@ -62,7 +62,7 @@ fn the_console_works_in_a_browser() {
             node.id
         )]);
     }
-    test.cluster.start().unwrap();
+    test.start_all();
     let leader = test.leader();
     let mut command = driver;
     // The leader comes first: its console is used, and it is killed.

@@ -31,7 +31,7 @@ fn a_failover_is_told_and_the_last_node_reports_without_a_quorum() {
     for node in &mut test.cluster.nodes {
         node.set_flags(&[QUICK_ELECTIONS, &format!("--node-name m{} --notify {}", node.id, receiver.url)]);
     }
-    test.cluster.start().unwrap();
+    test.start_all();
     let start =
         |id| Standby::with_flags(&programs().quire, test.node(id), &["--single=shop"], &["sleep", "1000"]);
     let told =

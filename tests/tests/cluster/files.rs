@@ -8,6 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster, unique_loopback_address};
+use quire_tests::deadline::WaitInTime as _;
 use quire_tests::http::{get, post};
 use quire_tests::standby::{Standby, files_state};
 use quire_tests::{KillOnDrop, programs};
@@ -90,11 +91,12 @@ impl Site {
         [8000, 9000].map(|port| format!("{}:{}", self.ip, port + node))
     }
 
-    fn start(&mut self, node: u64) {
-        self.start_command(Command::new(&programs().quire), node);
+    /// Starts a node's command, and returns at once.
+    fn launch(&mut self, node: u64) {
+        self.launch_command(Command::new(&programs().quire), node);
     }
 
-    fn start_command(&mut self, quire: Command, node: u64) {
+    fn launch_command(&mut self, quire: Command, node: u64) {
         let ([app, listen], ip, port) =
             (self.addresses(node), self.ip.to_string(), (8000 + node).to_string());
         let single = ["--single=counter", "--db", "app.db", "--stop-timeout", "1"];
@@ -119,14 +121,21 @@ impl Site {
     }
 
     fn start_active(&mut self, node: u64) {
-        self.start(node);
+        self.launch(node);
         self.wait_active(node);
+    }
+
+    fn start_standby(&mut self, node: u64) {
+        self.launch(node);
+        self.wait("the standby", || {
+            self.status().contains(&format!("files on node {node}: ready to take over"))
+        });
     }
 
     fn stop(&mut self, node: u64) {
         let mut command = self.commands.remove(&node).unwrap();
         kill(command.pid(), Signal::SIGTERM).unwrap();
-        command.child.wait().unwrap();
+        command.child.wait_in_time().unwrap();
     }
 
     /// Runs code in the app, bypassing `--listen`.
@@ -165,7 +174,7 @@ fn files_survive_the_loss_of_their_machine() {
     let mut site = Site::new(3, &[]);
     site.put(2, "key", "secret");
     site.start_active(2);
-    site.start(3);
+    site.start_standby(3);
     site.run(2, "os.makedirs('a/b'); put('a/b/c', 'c'); put('gone', '1'); put('kind', '2'); os.mkdir('dir'); put('dir/x', '3')");
     site.wait("the standby", || listing(&site.data(3)) == listing(&site.data(2)));
     site.wait("its report", || site.status().contains("files on node 3: ready to take over"));
@@ -337,7 +346,7 @@ fn local_differences_are_set_aside_unless_their_machine_was_the_last_to_run_the_
     site.put(1, "key", "late");
     site.start_active(2);
     assert_eq!(site.set_aside(2), ["extra", "second"]);
-    site.start(1);
+    site.launch(1);
     site.wait("the standby", || listing(&site.data(1)) == listing(&site.data(2)));
     assert_eq!((site.set_aside(1), site.stored("key")), (vec!["late".to_owned()], json!("edited")));
     site.wait("the report", || site.status().matches("local differences were set aside").count() == 2);
@@ -348,7 +357,7 @@ fn local_differences_are_set_aside_unless_their_machine_was_the_last_to_run_the_
     quire_json(&["db", "drop", "counter.files", "--force", "--http-addr", &site.test.node(1).http]);
     fs::remove_dir_all(site.data(2)).unwrap();
     site.start_active(2);
-    site.start(1);
+    site.launch(1);
     site.wait("the standby", || listing(&site.data(1)).is_empty());
     assert_eq!(site.set_aside(1), ["edited", "kept", "late"]);
 }
@@ -376,9 +385,9 @@ fn the_first_import_belongs_to_the_machine_that_has_files() {
     site.put(1, "upload", "content");
     // This start gets no further than the import of its databases.
     fs::write(site.data(1).with_file_name("app.db"), format!("SQLite format 3\0{:4080}", "")).unwrap();
-    site.start(1);
-    assert!(!site.commands.remove(&1).unwrap().child.wait().unwrap().success());
-    site.start(2);
+    site.launch(1);
+    assert!(!site.commands.remove(&1).unwrap().child.wait_in_time().unwrap().success());
+    site.launch(2);
     site.wait("the refusal", || site.commands[&2].stderr_text().contains("can't start: another machine"));
     fs::remove_file(site.data(1).with_file_name("app.db")).unwrap();
     site.start_active(1);
@@ -390,7 +399,7 @@ fn a_missing_directory_is_not_a_deletion() {
     let mut site = Site::new(2, &[]);
     site.put(1, "key", "secret");
     site.start_active(1);
-    site.start(2);
+    site.launch(2);
     fs::rename(site.data(1), site.data(1).with_extension("away")).unwrap();
     site.wait_active(2);
     assert_eq!(fs::read_to_string(site.data(2).join("key")).unwrap(), "secret");
@@ -411,7 +420,7 @@ fn no_stored_name_leads_outside_the_directory() {
     for name in ["link/f", "../../outside/f"] {
         let rename = "UPDATE nodes SET name = CAST(? AS BLOB), seq = seq + 10 WHERE size = 1";
         site.test.open(1, "counter.files").execute(rename, [name]).unwrap();
-        site.start(2);
+        site.launch(2);
         let refusal = format!("{name:?} is not below the directory");
         site.wait("the refusal", || site.commands[&2].stderr_text().contains(&refusal));
         assert!(listing(&outside).is_empty());
@@ -432,7 +441,7 @@ fn damaged_content_is_named_and_each_way_out_works() {
         site.stop(1);
         site.test.open(1, "counter.files").execute_batch(sql).unwrap();
         fs::remove_file(site.data(1).join(name)).unwrap();
-        site.start(1);
+        site.launch(1);
         let problem = format!("data/{name} is damaged. Put that file back");
         site.wait("the status", || site.status().contains(&problem));
         assert!(site.status().contains("quire db drop counter.files --force"));
@@ -450,12 +459,12 @@ fn damaged_content_is_named_and_each_way_out_works() {
 
     // A new machine gets all other files, so that it can import them if it is the only one left.
     damage(&mut site, "DELETE FROM chunks WHERE CAST(data AS TEXT) < 'b'", "a");
-    site.start(2);
+    site.launch(2);
     site.wait("the standby", || site.commands[&2].stderr_text().contains("data/a is damaged"));
     [1, 2].into_iter().for_each(|node| site.stop(node));
     quire_json(&["db", "drop", "counter.files", "--force", "--http-addr", &http]);
     site.start_active(2);
-    site.start(1);
+    site.launch(1);
     site.wait("the standby", || listing(&site.data(1)) == listing(&site.data(2)));
     site.wait("a good verdict", || quire(&["status", "--http-addr", &http]).status.success());
     assert_eq!([site.stored("a"), site.stored("c")], [Value::Null, json!("ccccccccc")]);
@@ -632,7 +641,7 @@ fn files_that_a_restored_database_never_had_are_set_aside() {
     quire_json(&[&["restore", backup, "--force"], &database[..]].concat());
     site.start_active(2);
     site.run(2, "put('a', ''); put('b', ''); commit()");
-    site.start(1);
+    site.launch(1);
     site.wait("the standby", || listing(&site.data(1)) == listing(&site.data(2)));
     assert_eq!(site.set_aside(1), ["only copy"]);
 }
@@ -668,7 +677,7 @@ fn an_uploaded_database_keeps_its_bytes_under_dir() {
         let code = format!("import shutil, sqlite3; {code}");
         let flags = ["--dir", "data", "--files", "data"];
         let mut command = Standby::start(site.test.node(1), &flags, &["/usr/bin/python3", "-c", &code]);
-        assert!(command.child.wait().unwrap().success(), "{}", command.stderr_text());
+        assert!(command.child.wait_in_time().unwrap().success(), "{}", command.stderr_text());
     };
     run(
         "[sqlite3.connect(it).execute('CREATE TABLE t(x)') for it in ('data/own.db', 'sent')]; shutil.copy('sent', 'data/upload')",
@@ -696,26 +705,26 @@ fn a_standby_does_not_import_its_copy_of_a_file() {
     site.flags = vec!["--dir", "data"];
     site.start_active(1);
     site.run(1, &upload_database("first"));
-    site.start(2);
+    site.launch(2);
     let [original, copy] = [1, 2].map(|node| site.data(node).join("shop.db"));
     site.wait("the copy", || copy.exists());
     site.stop(2);
 
     site.flags = vec!["--db", "data/shop.db"];
-    site.start(2);
+    site.launch(2);
     site.wait("the wait", || site.commands[&2].stderr_text().contains("is a copy by --files"));
     site.stop(2);
     assert!(!copy.is_symlink());
 
     site.flags = vec!["--dir", "data"];
     site.run(1, &upload_database("second"));
-    site.start(2);
+    site.launch(2);
     site.wait("the new copy", || fs::read(&copy).ok() == fs::read(&original).ok());
     assert!(!copy.is_symlink());
     site.stop(2);
 
     site.run(1, "with sqlite3.connect('shop.db') as shop: shop.execute('DELETE FROM t')\ncommit()");
-    site.start(2);
+    site.launch(2);
     site.wait("the link", || copy.is_symlink());
     assert_eq!((original.is_symlink(), site.set_aside(2)), (true, vec![]));
 }
@@ -727,12 +736,12 @@ fn a_replicated_file_can_become_a_database() {
     site.start_active(1);
     site.run(1, &upload_database("first"));
     site.run(1, "shop = sqlite3.connect('shop.db'); shop.executescript('PRAGMA journal_mode = WAL; CREATE TABLE u(x)')");
-    site.start(2);
+    site.launch(2);
     let copy = site.data(2).join("shop.db");
     site.wait("the copy", || copy.exists());
     [2, 1].into_iter().for_each(|node| site.stop(node));
     site.flags = vec!["--db", "data/shop.db"];
-    site.start(2);
+    site.launch(2);
     site.start_active(1);
     site.wait("the link", || copy.is_symlink());
     assert!(!copy.with_extension("db.before-quire").exists() && site.set_aside(2).is_empty());
@@ -746,7 +755,7 @@ fn a_standby_is_not_ready_if_a_file_has_replaced_a_database() {
     let mut site = Site::new(2, &[]);
     site.flags = vec!["--db", "data/shop.db"];
     site.start_active(1);
-    site.start(2);
+    site.launch(2);
     site.run(1, &upload_database("restored"));
     site.wait("the report", || site.status().contains("shop.db is a database's link here"));
     // Regression: the file was never written if `--dir` removed the link later.
@@ -761,7 +770,7 @@ fn a_file_that_has_replaced_a_database_is_set_aside_at_a_takeover() {
     let mut site = Site::new(2, &[]);
     site.flags = vec!["--db", "data/shop.db"];
     site.start_active(1);
-    site.start(2);
+    site.launch(2);
     site.run(1, "put('new', 'replacement'); os.rename('new', 'shop.db'); commit()");
     site.stop(1);
     site.wait_active(2);
@@ -778,7 +787,7 @@ fn a_link_to_a_database_fails_over_without_its_flag() {
     site.flags = vec!["--dir", "data/live"];
     site.start_active(1);
     site.flags.clear();
-    site.start(2);
+    site.launch(2);
     site.run(
         1,
         "for name in 'ann', 'bob': sqlite3.connect(f'live/{name}.db').execute(f'CREATE TABLE {name}(x)').connection.close()\n\

@@ -145,7 +145,6 @@ fn a_new_node_is_closed_before_it_has_the_setting() {
     let invited = test.cluster.add().unwrap();
     test.node_mut(invited).set_flags(&["--non-voter --join", &invitation]);
     test.start_node(invited);
-    test.wait("its port", || status(test.node(invited), "/readyz", &[]).is_some());
     assert_eq!(status(test.node(invited), "/status", &[]), Some(401));
     test.wait("its phase", || test.node(invited).store()["phase"] == "empty");
     assert_eq!(status(test.node(invited), "/status", &[]), Some(401));
@@ -158,7 +157,6 @@ fn a_new_node_is_closed_before_it_has_the_setting() {
     test.wait_killed(joiner);
     test.node(1).signal(Signal::SIGSTOP).unwrap();
     test.start_with_fault(joiner, None);
-    test.wait("its port", || status(test.node(joiner), "/readyz", &[]).is_some());
     assert_eq!(status(test.node(joiner), "/status", &[]), Some(401));
     test.node(1).signal(Signal::SIGCONT).unwrap();
     for id in [invited, joiner] {
@@ -226,7 +224,6 @@ fn requests_that_wait_for_a_node_to_join_are_refused() {
     test.node_mut(id).set_flags(&["--non-voter"]);
     test.start_node(id);
     let joiner = test.node(id);
-    test.wait("its port", || status(joiner, "/readyz", &[]).is_some());
     let waiting = [true, false].map(|whole| Anonymous::send(joiner, whole));
     test.node(1).signal(Signal::SIGCONT).unwrap();
     test.wait("the node to catch up", || status(joiner, "/readyz?sync", &[]) == Some(200));
@@ -251,7 +248,6 @@ fn requests_that_wait_for_a_restore_are_refused() {
     let founders = format!("--bootstrap-expect 2 --join {},{}", test.node(1).raft, test.node(2).raft);
     (1..=2).for_each(|id| test.node_mut(id).set_flags(&[&archive, "--archive-takeover", &founders]));
     test.start_node(1);
-    test.wait("its port", || status(test.node(1), "/readyz", &[]).is_some());
     let waiting = [true, false].map(|whole| Anonymous::send(test.node(1), whole));
     test.start_node(2);
     test.wait("the restore", || status(test.node(1), "/readyz?sync", &[]) == Some(200));

@@ -49,7 +49,6 @@ fn a_node_without_a_cluster_does_not_block_a_join() {
     test.cluster.nodes.rotate_right(1);
     test.start_node(1);
     test.start_node(3);
-    test.wait("the isolated node", || test.node(3).is_responding());
     test.node_mut(2).set_flags(&["--join", &founder]);
     test.start_node(2);
     // Regression: a request to the isolated node timed out after 65 s.
@@ -150,7 +149,6 @@ fn a_lone_node_moves_without_a_warning() {
     test.stop(1);
     test.cluster.readdress(1).unwrap();
     test.start_node(1);
-    test.wait("the node to respond", || test.node(1).is_responding());
     let address = test.node(1).raft.clone();
     test.wait("the membership to have the new address", || {
         get(&test.node(1).http, "/nodes").body.contains(&address)

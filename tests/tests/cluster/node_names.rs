@@ -6,14 +6,13 @@ use quire_tests::admin::{quire_fails, quire_json};
 use quire_tests::cluster::{Members as _, NodeState as _, TestCluster};
 use quire_tests::http::get;
 
-/// Starts nodes with these names, and waits until each has stored them. Node 1 leads.
+/// Starts nodes with these names. Node 1 leads.
 fn start(names: &[&str]) -> TestCluster {
     let mut test = TestCluster::prepare(names.len() as u64, &[]);
     for (node, name) in test.cluster.nodes.iter_mut().zip(names) {
         node.set_flags(&["--node-name", name]);
     }
-    test.cluster.start().unwrap();
-    test.wait_names_stored();
+    test.start_all();
     test
 }
 
@@ -50,7 +49,6 @@ fn commands_accept_names_of_members_that_are_down() {
     test.cluster.forget(2).unwrap();
     test.stop(1);
     test.start_node(1);
-    test.wait("node 1 to respond", || test.node(1).is_responding());
     test.make_leader(1);
     let http = &test.node(1).http;
     assert_eq!(get(http, "/nodes?timeout=100ms").json()["2"]["name"], "b");

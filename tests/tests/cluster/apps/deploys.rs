@@ -113,7 +113,7 @@ fn an_app_moves_before_its_node_is_removed() {
     }
     let mut site = Site::new(3);
     for (node, text) in [(1, "has started"), (2, "standing by")] {
-        site.start_web(node, &[]);
+        site.launch_web(node, &[]);
         site.wait(text, || site.commands[&node].stderr_text().contains(text));
     }
     site.test.make_leader(3);
@@ -134,7 +134,6 @@ fn a_removal_warns_of_an_app_that_has_not_moved() {
 
     site = Site::new(3);
     site.start(1, &["--single=idle"], IDLE);
-    site.expect("ok", "", json!({ "state": "running" }));
     let warning = remove_first_node(&site);
     assert!(warning.contains("it has no standby"), "{warning}");
 }
@@ -144,7 +143,6 @@ fn a_removal_warns_of_an_app_that_has_not_moved() {
 fn a_command_does_not_take_charge_of_a_node_that_runs_by_itself() {
     let mut site = Site::new(1);
     site.start(1, &["--app", "shop"], IDLE);
-    site.expect("ok", "", json!({ "state": "running" }));
     fs::File::create(site.test.node(1).dir.join("run.lock")).unwrap().try_lock().unwrap();
 }
 
@@ -164,9 +162,7 @@ db.execute('COMMIT')
     let mut site = Site::new(2);
     for node in [1, 2] {
         site.start(node, &["--single=idle"], IDLE);
-        site.expect("ok", "", json!({ "node": "1" }));
     }
-    site.expect("ok", "", json!({ "ready": ["2"] }));
     // One of them leads.
     for node in [1, 2] {
         let name = format!("shop{node}");
@@ -190,7 +186,7 @@ fn a_health_check_without_a_2xx_gets_a_hint() {
     let mut site = Site::new(1);
     let (host, address) = (site.ip.to_string(), format!("{}:8000", site.ip));
     let app = ["/usr/bin/python3", "-m", "http.server", "--bind", &host, "8000"];
-    site.start(1, &["--health", "/up", "--app-addr", &address], &app);
+    site.launch(1, &["--health", "/up", "--app-addr", &address], &app);
     site.expect_hint("gets only status 404", true);
     fs::write(site.file(1, "up"), "").unwrap();
     site.expect_hint("gets only status 404", false);
@@ -216,7 +212,6 @@ os.remove('hang'); db.execute('BEGIN IMMEDIATE'); time.sleep(600)
         &["--db", "app.db", "--health", "/", "--app-addr", &address],
         &["/usr/bin/python3", "-c", APP, &host],
     );
-    site.expect("ok", "", json!({ "state": "running" }));
     fs::write(site.file(1, "hang"), "").unwrap();
     site.expect("degraded", "no response", json!({}));
     site.expect("ok", "", json!({ "state": "running", "recent_failures": 1 }));
@@ -230,9 +225,7 @@ fn a_release_must_listen_at_its_forwarded_ports() {
     for node in [1, 2] {
         let route = format!("{}={}:{}", site.listen(node), site.ip, 8000 + node);
         site.start(node, &["--single=mail", "--forward", &route], IDLE);
-        site.expect("ok", "", json!({ "node": "1" }));
     }
-    site.expect("ok", "", json!({ "ready": ["2"] }));
     assert!(
         quire_fails(&site.app_command(&["move", "mail", "--timeout", "8"])).contains("sent back to node 1")
     );

@@ -75,9 +75,9 @@ fn a_job_whose_program_is_missing_has_failed() {
     let site = Site::with_script(TestCluster::start(2, &[]), "exec sleep 600");
     assert_eq!(site.run_job(1, "true"), Some(0));
     // On a standby, that isn't a run.
-    assert_eq!(site.spawn(2, JOB, &["./missing"]).child.wait().unwrap().code(), Some(1));
+    assert_eq!(site.spawn(2, JOB, &["./missing"]).child.wait_in_time().unwrap().code(), Some(1));
     site.expect_job(2, json!({ "/last/node": "1", "/failures": 0 }));
-    assert_eq!(site.spawn(1, JOB, &["./missing"]).child.wait().unwrap().code(), Some(1));
+    assert_eq!(site.spawn(1, JOB, &["./missing"]).child.wait_in_time().unwrap().code(), Some(1));
     site.expect_job(1, json!({ "/last/failed": true, "/failures": 1 }));
     site.expect_hint("./missing", true);
     site.wait_logs(2, &["shop.invoices"], "./missing");
@@ -104,7 +104,7 @@ fn a_stopped_job_has_failed_and_that_outlasts_a_restart() {
     let mut job = site.spawn(1, JOB, IDLE);
     site.expect_job(1, json!({ "/running/node": "1" }));
     kill(job.pid(), Signal::SIGTERM).unwrap();
-    job.child.wait().unwrap();
+    job.child.wait_in_time().unwrap();
     site.wait_stored(1, "SIGTERM");
     site.test.kill(1);
     site.test.start_node(1);

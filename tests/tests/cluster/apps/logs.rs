@@ -49,8 +49,6 @@ impl Site {
         let mut site = Site { commands: BTreeMap::new(), test, ip: unique_loopback_address() };
         for node in 1..=site.test.cluster.nodes.len() as u64 {
             site.start(node, &["--single=shop", "--restart"], &["sh", "-c", script]);
-            let ready = Vec::from_iter((2..=node).map(|id| id.to_string()));
-            site.expect("ok", "", json!({ "state": "running", "node": "1", "ready": ready }));
         }
         site
     }
@@ -214,7 +212,6 @@ fn a_stalled_reader_delays_neither_a_move_nor_a_stop() {
     let mut stalled = site.run_command(1, &flags, "exec yes").stdout(Stdio::piped()).spawn().unwrap();
     site.wait_logs(2, &["shop"], "\n  y\n");
     site.start(2, &flags, IDLE);
-    site.expect("ok", "", json!({ "ready": ["2"] }));
     assert_eq!(quire_json(&site.app_command(&["move", "shop"]))["to"], "2");
     kill(Pid::from_raw(stalled.id() as i32), Signal::SIGTERM).unwrap();
     site.wait("its exit", || stalled.try_wait().unwrap().is_some());

@@ -14,19 +14,13 @@ const DIR: &[&str] = &["--dir", "data"];
 const FILES: &[&str] = &["--files", "data"];
 
 impl Site {
-    /// Starts or restarts the app's command, with these further flags.
+    /// Launches or replaces the app's command, with these further flags.
     fn deploy(&mut self, node: u64, flags: &[&str]) {
         if self.commands.contains_key(&node) {
             self.end(node, Signal::SIGTERM);
         }
         fs::create_dir_all(self.file(node, "data")).unwrap();
-        self.start(node, &[&["--single=shop", "--db", "app.db"], flags].concat(), IDLE);
-    }
-
-    /// Stops the first node's command, and waits for the takeover. A quick restart could get the claim back instead.
-    fn hand_over(&mut self) {
-        self.end(1, Signal::SIGTERM);
-        self.expect("degraded", "", json!({ "state": "running", "node": "2" }));
+        self.launch(node, &[&["--single=shop", "--db", "app.db"], flags].concat(), IDLE);
     }
 
     fn put_order(&self, node: u64, order: &str) {
@@ -47,10 +41,10 @@ impl Site {
     fn with_orders(flags: &[&str]) -> Site {
         let mut site = Site::new(2);
         site.put_order(1, "real");
-        site.deploy(1, flags);
-        site.expect("ok", "", json!({ "state": "running", "node": "1" }));
-        site.deploy(2, flags);
-        site.expect("ok", "", json!({ "ready": ["2"] }));
+        for node in [1, 2] {
+            site.deploy(node, flags);
+            site.wait_settled(node);
+        }
         site
     }
 
@@ -86,7 +80,6 @@ fn the_last_holder_imports(flags: &[&str]) {
     }
     site.expect("ok", "", json!({ "node": "1", "ready": ["2"] }));
     site.wait_order(2, "real");
-    site.hand_over();
     site.deploy(1, flags);
     site.expect("ok", "", json!({ "state": "running", "node": "2", "ready": ["1"] }));
 }
@@ -120,14 +113,12 @@ fn a_last_holder_that_is_killed_in_its_restart_still_imports() {
         site.expect("warning", "its command adds", json!({ "standby": ["1"] }));
         assert!(!site.status().contains("up to a minute"), "{}", site.status());
         site.test.kill(holder);
-        site.end(holder, Signal::SIGKILL);
+        site.end_unsettled(holder, Signal::SIGKILL);
         // The claim must expire, and the standby must have time to request it.
         std::thread::sleep(2 * EXPIRY);
         site.expect("degraded", "", json!({ "state": "down" }));
         assert!(site.status().contains("up to a minute"), "{}", site.status());
         site.test.start_node(holder);
-        // A command that finds no node would start its own.
-        site.test.leader();
         site.deploy(holder, flags);
         site.expect("ok", "", json!({ "state": "running", "node": holder.to_string(), "ready": ["1"] }));
         site.wait_order(1, "real");
@@ -137,7 +128,7 @@ fn a_last_holder_that_is_killed_in_its_restart_still_imports() {
 #[test]
 fn a_machine_that_has_finished_its_import_has_no_lost_import() {
     let mut site = Site::with_orders(FILES);
-    site.hand_over();
+    site.end(1, Signal::SIGTERM);
     site.put_uploads(1, &["stray"]);
     site.deploy(1, FILES);
     site.wait("the file to be set aside", || !site.file(1, "data/stray").exists());
@@ -150,7 +141,7 @@ fn added_files_come_from_the_machine_with_the_uploads_in_any_order() {
     for order in [[1, 2], [2, 1]] {
         let mut site = Site::with_orders(&[]);
         site.put_uploads(1, &["a", "b"]);
-        site.wait("the start to pass", || site.test.node(1).dir.join("db/.shop.passed").exists());
+        site.wait_passed(1, "shop");
         quire_json(&site.app_command(&["move", "shop", "--to", "2"]));
         site.deploy(order[0], FILES);
         site.expect("warning", "its command adds --files", json!({ "node": order[1].to_string() }));
@@ -164,7 +155,7 @@ fn added_files_come_from_the_machine_with_the_uploads_in_any_order() {
 #[test]
 fn an_empty_last_holder_leaves_the_import_to_another_after_a_slow_restart() {
     let mut site = Site::with_orders(&[]);
-    site.wait("the start to pass", || site.test.node(1).dir.join("db/.shop.passed").exists());
+    site.wait_passed(1, "shop");
     quire_json(&site.app_command(&["move", "shop", "--to", "2"]));
     site.deploy(1, FILES);
     site.expect("warning", "its command adds --files", json!({ "node": "2" }));
@@ -191,7 +182,8 @@ fn a_last_holder_with_files_beats_a_machine_with_more() {
 #[test]
 fn files_of_a_machine_that_was_down_during_the_import_can_be_brought_back() {
     let mut site = Site::with_orders(&[]);
-    site.hand_over();
+    site.end(1, Signal::SIGTERM);
+    site.expect("degraded", "", json!({ "state": "running", "node": "2" }));
     site.deploy(2, FILES);
     site.wait("the import", || site.test.node(2).dir.join("db/shop.files.db").exists());
     site.expect("degraded", "", json!({ "state": "running", "node": "2" }));

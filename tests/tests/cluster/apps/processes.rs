@@ -13,7 +13,7 @@ fn exclusive(name: &str) -> String {
 
 impl Site {
     /// Starts a command outside the foreground job of a developer's terminal, whose group its app would share.
-    fn start_in_background(&mut self, node: u64, flags: &[&str], app: &[&str]) {
+    fn launch_in_background(&mut self, node: u64, flags: &[&str], app: &[&str]) {
         let mut command = Command::new(&programs().quire);
         command.process_group(0);
         self.commands.insert(node, Standby::with_command(command, self.test.node(node), flags, app));
@@ -39,9 +39,7 @@ impl Site {
         let mut site = Site::new(2);
         let flags = [&["--single=shop", "--files", "data"], flags].concat();
         site.start(1, &flags, IDLE);
-        site.expect("ok", "", json!({ "node": "1" }));
         site.start(2, &flags, IDLE);
-        site.expect("ok", "", json!({ "ready": ["2"] }));
         site
     }
 }
@@ -57,7 +55,7 @@ fn never_runs_twice(stop_timeout: &str, fault: impl FnOnce(&mut Site)) {
     let mut site = Site::new(3);
     site.test.make_leader(1);
     let _workers = [2, 3].map(|node| {
-        site.start_in_background(
+        site.launch_in_background(
             node,
             &["--single=shop", "--stop-timeout", stop_timeout],
             &["sh", "-c", &exclusive("app")],
@@ -103,7 +101,7 @@ fn a_stopping_node_waits_for_the_app_and_its_slower_worker() {
 fn an_app_can_signal_its_process_group() {
     let mut site = Site::new(2);
     for node in [1, 2] {
-        site.start_in_background(
+        site.launch_in_background(
             node,
             &["--single=shop"],
             &["sh", "-c", "trap 'trap - TERM; kill 0' TERM; touch up; sleep 600 & wait"],
@@ -138,10 +136,9 @@ subprocess.run([sys.executable, '-c', sys.argv[1], os.environ['QUIRE_EXTENSION']
     let mut site = Site::new(2);
     stock(&site.file(1, "app.db"), "CREATE TABLE t(n)").unwrap();
     let flags = ["--single=shop", "--db", "app.db"];
-    site.start(1, &flags, &["/usr/bin/python3", "-c", APP, WORKER]);
+    site.launch(1, &flags, &["/usr/bin/python3", "-c", APP, WORKER]);
     site.wait("the worker", || site.file(1, "up").exists());
     site.start(2, &flags, IDLE);
-    site.expect("ok", "", json!({ "ready": ["2"] }));
     kill(site.commands[&1].pid(), Signal::SIGSTOP).unwrap();
     site.expect("degraded", "", json!({ "node": "2" }));
     fs::write(site.file(1, "go"), "").unwrap();
@@ -169,7 +166,7 @@ for n in range(5):
         site.test.node(1).database("shop.files")
     );
     let mut job = site.spawn(1, &["--db", "app.db"], &["/usr/bin/python3", "-c", &script]);
-    assert!(job.child.wait().unwrap().success(), "{}", site.printed());
+    assert!(job.child.wait_in_time().unwrap().success(), "{}", site.printed());
 }
 
 #[test]
@@ -194,7 +191,7 @@ fn a_job_runs_only_beside_its_app() {
     let mut job = site.spawn(2, &with, &["sh", "-c", "trap 'exit 0' TERM; touch began; sleep 600 & wait"]);
     site.wait("the job", || site.file(2, "began").exists());
     site.end(2, Signal::SIGTERM);
-    assert_eq!(job.child.wait().unwrap().code(), Some(1));
+    assert_eq!(job.child.wait_in_time().unwrap().code(), Some(1));
     assert!(job.stderr_text().contains("the job may be incomplete"), "{}", job.stderr_text());
     assert_output(&site.job(2, &with, "true"), 1, "shop runs on no node");
 }

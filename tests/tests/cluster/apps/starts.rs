@@ -30,11 +30,11 @@ impl Site {
     }
 
     /// Starts `web`, whose command names the link again.
-    fn start_release(&mut self, node: u64) {
-        self.start_release_with(node, &[]);
+    fn launch_release(&mut self, node: u64) {
+        self.launch_release_with(node, &[]);
     }
 
-    fn start_release_with(&mut self, node: u64, more_flags: &[&str]) {
+    fn launch_release_with(&mut self, node: u64, more_flags: &[&str]) {
         let (listen, address) = (self.listen(node), format!("{}:{}", self.ip, 8000 + node));
         let flags =
             format!("--single=web --restart --db app.db --health / --listen {listen} --app-addr {address}");
@@ -56,11 +56,9 @@ impl Site {
         for node in 1..=nodes {
             site.switch(node, "v1", &[]);
             fs::write(site.file(node, "env"), "COLOR=red").unwrap();
-            site.start_release_with(node, flags);
-            // A release is recorded only once its start has passed.
-            site.expect("ok", "", json!({ "node": "1", "state": "running" }));
+            site.launch_release_with(node, flags);
+            site.wait_settled(node);
         }
-        site.expect("ok", "", json!({ "ready": Vec::from_iter((2..=nodes).map(|node| node.to_string())) }));
         site
     }
 
@@ -78,7 +76,7 @@ impl Site {
         self.interrupt(3);
         self.end(1, Signal::SIGTERM);
         self.wait("the start", || self.starts_on(2) == 1);
-        self.start_web(1, &[]);
+        self.launch_web(1, &[]);
         self.expect("warning", "", json!({ "node": "2", "ready": ["1"] }));
         fs::remove_file(self.file(2, "slow")).unwrap();
     }
@@ -113,7 +111,7 @@ fn a_failed_move_returns_to_its_release_and_variables() {
     // With this, a command fails its checks in the deployed release.
     fs::write(site.file(1, "text"), "no database").unwrap();
     fs::rename(site.file(1, "text"), site.file(1, "v2/app.db")).unwrap();
-    site.start_release(1);
+    site.launch_release(1);
     site.expect("degraded", "it keeps release v1", json!({ "state": "running", "node": "1" }));
     [1, 2].into_iter().for_each(|node| site.switch(node, "v2", &[]));
     site.expect("degraded", "it keeps release v1 instead of v2", json!({ "ready": ["2"] }));
@@ -202,7 +200,7 @@ impl Leftover {
         let (site, dir) = (Site::new(2), tempfile::tempdir().unwrap());
         let mut this = Leftover { site, process: None, dir, flags };
         this.start_node(1, "", &this.web_app(1));
-        this.site.wait("the first pass", || this.site.test.node(1).dir.join("db/.web.passed").exists());
+        this.site.wait_passed(1, "web");
         let address = format!("{}:8002", this.site.ip);
         let mut command = Command::new("/usr/bin/python3");
         command.arg(ProgramGroup("apps").source("python/web.py")).args(["2", &address]);
@@ -227,7 +225,7 @@ impl Leftover {
     fn start_command(&mut self, node: u64, flags: &str, command: &[&str]) {
         let flags = format!("--single=web --db app.db {} {flags}", self.flags);
         let flags = flags.replace("{ip}", &self.site.ip.to_string()).replace("{node}", &node.to_string());
-        self.site.start(node, &Vec::from_iter(flags.split_whitespace()), command);
+        self.site.launch(node, &Vec::from_iter(flags.split_whitespace()), command);
     }
 }
 
@@ -268,12 +266,12 @@ time.sleep(600)
     let mut site = Site::new(1);
     let (listen, ip) = (site.listen(1), site.ip.to_string());
     let address = format!("{ip}:8001");
-    site.start(
+    site.launch(
         1,
         &["--single=web", "--listen", &listen, "--app-addr", &address],
         &["/usr/bin/python3", "-c", APP, &ip],
     );
-    site.wait("the first pass", || site.test.node(1).dir.join("db/.web.passed").exists());
+    site.wait_passed(1, "web");
     fs::write(site.file(1, "close"), "").unwrap();
     let rival = retry(|| Ok(std::net::TcpListener::bind(&address)?)).unwrap();
     let mut client = http::connect(&listen, scaled_timeout()).unwrap();
@@ -302,8 +300,8 @@ while True:
     let mut site = Site::new(1);
     let (listen, ip) = (site.listen(1), site.ip.to_string());
     let flags = ["--single=web", "--listen", &listen, "--app-addr", &format!("{ip}:8001")];
-    site.start(1, &flags, &["/usr/bin/python3", "-c", SERVER, &ip]);
-    site.wait("the first pass", || site.test.node(1).dir.join("db/.web.passed").exists());
+    site.launch(1, &flags, &["/usr/bin/python3", "-c", SERVER, &ip]);
+    site.wait_passed(1, "web");
     let rival = KillOnDrop(Command::new("/usr/bin/python3").args(["-c", SERVER, &ip]).spawn().unwrap());
     site.expect("degraded", "former service", json!({ "state": "unhealthy" }));
     drop(rival);
@@ -413,7 +411,7 @@ while True:
         let mut moving = KillOnDrop(command.args(site.app_command(&["move", "web"])).spawn().unwrap());
         site.wait("the app", || TcpStream::connect(&inner).is_ok());
         let _forwarder = starts_with_app.then(forward);
-        assert!(moving.0.wait().unwrap().success());
+        assert!(moving.0.wait_in_time().unwrap().success());
         assert!(site.responder().starts_with("2 "));
     }
 }
@@ -433,9 +431,8 @@ fn a_move_into_a_release_whose_script_has_crlf_is_refused() {
         deploy(&site, node, "v1", "\n");
         fs::write(site.file(node, "env"), "").unwrap();
         site.commands.insert(node, site.spawn_in_release(node, &["--single=web"], &["./start"]));
-        site.expect("ok", "", json!({ "node": "1" }));
+        site.wait_settled(node);
     }
-    site.expect("ok", "", json!({ "ready": ["2"] }));
     deploy(&site, 2, "v2", "\r\n");
     site.expect_hint("with LF line endings", true);
     assert!(quire_fails(&site.app_command(&["move", "web"])).contains("can't move"));
@@ -448,7 +445,7 @@ fn a_restart_in_place_does_not_wait_for_a_worker() {
         echo done >data/result; /usr/bin/sqlite3 -cmd '.timeout 60000' app.db 'CREATE TABLE t(n)'; echo $? >committed";
     let mut site = Site::new(2);
     let flags = ["--single=shop", "--restart", "--db", "app.db", "--files", "data"];
-    site.start(
+    site.launch(
         1,
         &flags,
         &["sh", "-c", "echo start >>starts; until rm crash 2>&-; do sleep 0.1; done; exit 1"],
@@ -465,7 +462,7 @@ fn a_restart_in_place_does_not_wait_for_a_worker() {
     fs::write(site.file(1, "finish"), "").unwrap();
     site.wait_text(1, "committed", "0");
     site.wait_text(1, "runs", "run\nrun");
-    site.start(2, &flags, IDLE);
+    site.launch(2, &flags, IDLE);
     site.wait_text(2, "data/result", "done");
 }
 
@@ -477,10 +474,9 @@ fn a_worker_begins_only_after_the_start_has_passed() {
     let mut site = Site::new(2);
     let flags = ["--single=shop", "--restart"];
     let app = "echo start >>starts; until rm crash 2>&-; do sleep 0.1; done; exit 1";
-    site.start(1, &flags, &["sh", "-c", app]);
+    site.launch(1, &flags, &["sh", "-c", app]);
     site.wait_text(1, "starts", "start");
     site.start(2, &flags, IDLE);
-    site.expect("ok", "", json!({ "ready": ["2"] }));
     let _worker =
         site.spawn(1, &["--with", "shop", "--restart", "--stop-timeout", "600"], &["sh", "-c", CRASHES_APP]);
     site.wait_text(1, "runs", "run");
@@ -495,7 +491,7 @@ fn a_worker_begins_only_after_the_start_has_passed() {
 #[test]
 fn a_worker_that_exits_with_0_has_not_crashed() {
     let mut site = Site::new(1);
-    site.start(1, &["--single=shop"], IDLE);
+    site.launch(1, &["--single=shop"], IDLE);
     let _worker =
         site.spawn(1, &["--with", "shop", "--restart", "--app", "batch"], &["sh", "-c", "echo >>batches"]);
     site.wait("four batches", || fs::read(site.file(1, "batches")).is_ok_and(|lines| lines.len() > 4));
@@ -514,7 +510,7 @@ fn hints_name_a_standby_that_is_untried_or_lacks_a_variable() {
     fs::write(site.file(2, "env"), "COLOR=red\nSECRET_KEY=swordfish").unwrap();
     quire_json(&site.app_command(&["move", "web"]));
     site.end(1, Signal::SIGTERM);
-    site.start_release(1);
+    site.launch_release(1);
     site.expect_hint("on node 1: it lacks variables that the active machine has, such as SECRET_KEY", true);
     site.expect_hint("untried", false);
     assert!(!get(&site.test.node(1).http, "/nodes?ver=2&details").body.contains("swordfish"));
@@ -528,10 +524,10 @@ fn a_mixed_cluster_moves_and_fails_over() {
     test.cluster.start().unwrap();
     let mut site = Site { commands: BTreeMap::new(), test, ip: unique_loopback_address() };
     let flags = ["--single=shop", "--restart"];
-    site.start(1, &flags, IDLE);
+    site.launch(1, &flags, IDLE);
     site.wait_metric("quire_app_running{app=\"shop\"} 1");
     site.commands.insert(2, Standby::with_flags(&released.quire, site.test.node(2), &flags, IDLE));
-    site.start(3, &flags, &["false"]);
+    site.launch(3, &flags, &["false"]);
     site.wait_metric("quire_app_ready_standbys{app=\"shop\"} 2");
     for leader in [1, 2] {
         site.test.make_leader(leader);

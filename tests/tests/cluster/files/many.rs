@@ -24,7 +24,7 @@ fn an_app_outgrows_its_watches_with_a_warning_and_loses_nothing() {
         let mut command = Command::new("unshare");
         command.args(["--user", "--map-root-user", "sh", "-ec"]);
         command.arg(format!(r#"echo 40 >{WATCH_LIMIT}; exec "$0" "$@""#)).arg(&programs().quire);
-        site.start_command(command, node);
+        site.launch_command(command, node);
         site.wait_active(1);
     }
     let http = site.test.node(1).http.clone();
@@ -67,11 +67,7 @@ fn moves_and_failovers_read_only_what_has_changed() {
     let mut site = Site::new(3, &[]);
     site.start_active(1);
     site.run(1, "os.makedirs('old/deep'); put('old/deep/f', 'f'); put('edited', 'right'); commit()");
-    [2, 3].into_iter().for_each(|node| site.start(node));
-    let wait_ready = |site: &Site, count| {
-        site.wait("the standbys", || site.status().matches("ready to take over").count() == count);
-    };
-    wait_ready(&site, 2);
+    [2, 3].into_iter().for_each(|node| site.start_standby(node));
     let http = site.test.node(1).http.clone();
     let move_to = |site: &Site, node: u64| {
         quire_json(&["app", "move", "counter", "--to", &node.to_string(), "--http-addr", &http]);
@@ -79,7 +75,7 @@ fn moves_and_failovers_read_only_what_has_changed() {
         for other in 1..=3 {
             site.wait("the new file", || site.data(other).join(format!("new{node}")).exists());
         }
-        wait_ready(site, 2);
+        site.wait("the standbys", || site.status().matches("ready to take over").count() == 2);
     };
     // The first machine may still have to check what it has written last.
     move_to(&site, 2);

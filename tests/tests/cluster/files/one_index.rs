@@ -90,7 +90,7 @@ fn a_restore_leaves_out_rows_whose_files_are_not_archived() {
     interrupted.start_with_fault(1, Some("restore.appended"));
     interrupted.wait_killed(1);
     let mut restored = Site::new(1, &["--archive", &url, "--archive-takeover"]);
-    restored.start(1);
+    restored.launch(1);
     restored.assert_state(1, "a='1'");
     let first = archive.record()["epochs"].as_array().unwrap().last().unwrap()["first"].to_string();
     for (at, rows) in [(later, "2"), (first, "1")] {
@@ -172,7 +172,7 @@ fn a_revert_returns_rows_files_and_the_catalog_and_can_be_undone() {
         fs::create_dir_all(site.data(node).with_file_name("tenants")).unwrap();
     }
     site.start_active(2);
-    site.start(1);
+    site.launch(1);
     site.run(
         2,
         "def add(name): c = sqlite3.connect('../tenants/' + name); c.execute('CREATE TABLE t(x)'); c.close()",
@@ -267,7 +267,6 @@ fn an_interrupted_revert_keeps_the_app_stopped_until_it_is_finished() {
     let (_archive, mut site) = Site::archived(1);
     site.test.stop(1);
     site.test.start_with_fault(1, Some("revert.written"));
-    site.test.leader();
     site.start_active(1);
     site.run(1, "put('a', '1'); commit()");
     let at = site.index().to_string();
@@ -278,8 +277,7 @@ fn an_interrupted_revert_keeps_the_app_stopped_until_it_is_finished() {
     // The last active machine's own changes would otherwise count as newer.
     site.put(1, "a", "local");
     site.test.start_with_fault(1, None);
-    site.test.leader();
-    site.start(1);
+    site.launch(1);
     site.wait("the advice", || site.status().contains(&format!("`quire app revert counter --at {at}`")));
     let why =
         quire_fails(&["app", "revert", "counter", "--at", "now", "--http-addr", &site.test.node(1).http]);

@@ -36,9 +36,9 @@ impl Site {
     /// Replaces a machine's `quire run` by one with this `--release`, as a platform replaces a container.
     fn replace(&mut self, node: u64, release: &str) {
         if self.commands.contains_key(&node) {
-            self.end(node, Signal::SIGTERM);
+            self.end_unsettled(node, Signal::SIGTERM);
         }
-        self.start_web(node, &["--restart", "--release", release]);
+        self.launch_web(node, &["--restart", "--release", release]);
     }
 
     /// Whether a machine passes `/readyz?app`, and a probe of the app's port.
@@ -128,7 +128,7 @@ fn with_a_release_command_nothing_enters_a_release_before_its_app() {
 
     site.switch_all("v2", &[]);
     let mut job = site.spawn_in_release(1, &["--with", "web"], &["sh", "-c", r#"basename "$PWD" >../job"#]);
-    assert!(job.child.wait().unwrap().success());
+    assert!(job.child.wait_in_time().unwrap().success());
     assert_eq!(fs::read_to_string(site.file(1, "job")).unwrap(), "v1\n");
 }
 
@@ -174,14 +174,14 @@ fn a_runner_that_starts_in_a_new_release_keeps_its_database() {
     let mut site = Site::with_linked(2, &[]);
     site.end(2, Signal::SIGTERM);
     site.switch(2, "later/v2", &[]);
-    site.start_release_with(2, &[]);
+    site.launch_release_with(2, &[]);
     site.expect("ok", "", json!({ "ready": ["2"], "releases": { "1": "v1", "2": "v2" } }));
 
     // Here the running runner has linked the release.
     site.switch(2, "v3", &[]);
     site.expect("ok", "", json!({ "releases": { "1": "v1", "2": "v3" } }));
     site.end(2, Signal::SIGTERM);
-    site.start_release_with(2, &[]);
+    site.launch_release_with(2, &[]);
     assert_eq!(quire_json(&site.app_command(&["move", "web"]))["release"], "v3");
     assert!(!site.printed().contains("on purpose"), "{}", site.printed());
 }
@@ -191,7 +191,7 @@ fn without_a_release_the_command_runs_before_each_start() {
     let mut site = Site::new(1);
     let command = r#"["sh", "-c", "echo command >>log"]"#;
     let app = ["sh", "-c", "echo app >>log; test $(wc -l <log) -gt 2 && exec sleep 600"];
-    site.start(1, &["--single=shop", "--restart", "--release-command", command], &app);
+    site.launch(1, &["--single=shop", "--restart", "--release-command", command], &app);
     site.wait_text(1, "log", "command\napp\ncommand\napp");
 }
 
@@ -279,7 +279,7 @@ fn a_failover_prefers_the_release_and_the_variables_that_ran_last() {
     assert!(!String::from_utf8(status).unwrap().contains("blue"));
 
     site.end(1, Signal::SIGTERM);
-    site.start_release(1);
+    site.launch_release(1);
     site.expect("ok", "", json!({ "node": "3", "state": "running", "ready": ["1", "2"] }));
 
     site.switch(2, "v1", &[]);
@@ -413,7 +413,7 @@ fn a_hung_release_fails_the_status_after_the_old_machine_and_the_leader_have_cha
     site.test.stop(1);
     fs::remove_file(site.test.node(1).dir.join("apps")).unwrap();
     site.test.start_node(1);
-    site.start_web(1, &["--restart", "--release", "v1"]);
+    site.launch_web(1, &["--restart", "--release", "v1"]);
     site.expect("degraded", "its move has taken over 30s", json!({ "moving_to": "2" }));
 }
 
@@ -455,7 +455,7 @@ fn a_release_may_take_long_for_the_requests_that_have_waited_for_its_migration()
     site.end(2, Signal::SIGTERM);
     ["slow-migration", "busy"].into_iter().for_each(|name| fs::write(site.file(2, name), "").unwrap());
     let migrate = "while test -e slow-migration; do sleep 0.1; done";
-    site.start_web(2, &["--restart", "--release", "v2", "--release-command", migrate]);
+    site.launch_web(2, &["--restart", "--release", "v2", "--release-command", migrate]);
     site.wait("the command", || site.commands[&2].stderr_text().contains("running the release command"));
     // They take the app 75 s.
     let clients = [(); 150].map(|()| {

@@ -10,7 +10,7 @@ fn a_release_that_has_warmed_up_with_errors_may_do_so_again() {
     }
     let mut site = Site::new(2);
     fs::write(site.file(1, "sick"), "").unwrap();
-    site.start_web(1, &[]);
+    site.launch_web(1, &[]);
     site.expect("degraded", "status 500", json!({ "state": "unhealthy" }));
     fs::remove_file(site.file(1, "sick")).unwrap();
     site.wait("the pass", || site.test.node(1).dir.join("db/.web.warm-up").exists());
@@ -18,9 +18,9 @@ fn a_release_that_has_warmed_up_with_errors_may_do_so_again() {
     // The machine remembers that beyond its command.
     site.end(1, Signal::SIGTERM);
     fs::write(site.file(1, "sick"), "").unwrap();
-    site.start_web(1, &[]);
+    site.launch_web(1, &[]);
     site.wait("the second start", || site.starts_on(1) == 2);
-    site.start_web(2, &[]);
+    site.launch_web(2, &[]);
     let app = site.expect("degraded", "is starting on node 1", json!({ "node": "1", "ready": ["2"] }));
     fs::remove_file(site.file(1, "sick")).unwrap();
     site.expect("ok", "", json!({ "since": app["since"], "ready": ["2"] }));
@@ -52,7 +52,7 @@ fn hooks_run_around_a_restart_beside_a_worker() {
     let mut site = Site::new(1);
     let hooks = ["--on-active", "echo active >>events", "--on-standby", "echo standby >>events"];
     let app = "echo start >>events; until rm crash 2>&-; do sleep 0.1; done; exit 1";
-    site.start(1, &[&["--single=shop", "--restart"][..], &hooks].concat(), &["sh", "-c", app]);
+    site.launch(1, &[&["--single=shop", "--restart"][..], &hooks].concat(), &["sh", "-c", app]);
     let busy = "trap '' TERM; echo run >>runs; exec sleep 600";
     let _worker =
         site.spawn(1, &["--with", "shop", "--restart", "--stop-timeout", "600"], &["sh", "-c", busy]);
@@ -72,7 +72,7 @@ fn a_start_that_hangs_fails_the_status_unless_it_is_the_first() {
         fs::write(site.file(node, "slow"), "").unwrap();
         let (listen, address) = (site.listen(node), format!("{}:{}", site.ip, 8000 + node));
         let flags = ["--single=web", "--db", "app.db", "--listen", &listen, "--app-addr", &address];
-        site.start(
+        site.launch(
             node,
             &flags,
             &["/usr/bin/python3", script.to_str().unwrap(), &node.to_string(), &address],
@@ -80,8 +80,7 @@ fn a_start_that_hangs_fails_the_status_unless_it_is_the_first() {
         site.expect("warning", "is starting on node 1: nothing listens at", json!({ "node": "1" }));
     }
     fs::remove_file(site.file(1, "slow")).unwrap();
-    let is_recorded = || site.test.node(1).dir.join("db/.web.passed").exists();
-    site.wait("the first pass", is_recorded);
+    site.wait_passed(1, "web");
     site.expect("ok", "", json!({ "ready": ["2"] }));
 
     // The standby has never run the app, and knows from the cluster that it has served.
@@ -112,7 +111,7 @@ while True:
     let mut site = Site::new(1);
     let ip = site.ip.to_string();
     let flags = ["--single=web", "--restart", "--health", "/", "--app-addr", &format!("{ip}:8001")];
-    site.start(1, &flags, &["/usr/bin/python3", "-c", APP, &ip]);
+    site.launch(1, &flags, &["/usr/bin/python3", "-c", APP, &ip]);
     let app = site.expect("ok", "", json!({ "state": "running", "recent_failures": 1 }));
     assert!(app["exits"][0]["reason"].as_str().unwrap().contains("no response"), "{app}");
 }
