@@ -27,12 +27,6 @@ select_groups() {
     done
     (($# == 0)) || groups=("$@")
 }
-run_groups() {
-    local group
-    for group in "${groups[@]}"; do
-        "check_$group"
-    done
-}
 run() { printf '$ %s\n' "$*"; "$@"; }
 fail() { printf '%s: %s\n' "$0" "$*" >&2; exit 1; }
 has() { command -v "$1" >/dev/null 2>&1; }

@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        group: [workflows, docs, site, dependencies, fuzz, targets, packages, production, kubernetes, containers, languages, stores, encryption, browser, sqlite, slow, seeds]
+        group: [workflows, docs, site, dependencies, advisories, fuzz, targets, packages, production, kubernetes, containers, languages, stores, encryption, browser, sqlite, slow, seeds]
     # As in ci.yml.
     container:
       image: rust:1.95-bookworm
