@@ -84,8 +84,9 @@ discard_if_changed() {
     local before=$state
     read_state
     [[ $state != "$before" ]] || return 0
+    read_result
     : >"$records/$group"
-    record group interrupted "the sources have changed during its run"
+    record group interrupted "the sources have changed during its run, which ended as $last_result"
 }
 
 run_group() {
