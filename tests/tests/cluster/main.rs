@@ -73,6 +73,7 @@ mod shutdown;
 mod single;
 mod stalls;
 mod storage;
+mod stored_data;
 mod testfixture;
 mod timeouts;
 mod undo;
