@@ -87,10 +87,6 @@ class Site:
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.record: dict[str, Any] = {"nodes": [], "env": {}}
 
-    def has(self, word: str, *command: str) -> bool:
-        result = subprocess.run([self.quire, *command, "--help"], capture_output=True, text=True, check=False)
-        return word in result.stdout.replace("[", " ").split()
-
     def environment(self) -> dict[str, str]:
         fixed = {"PATH": "/usr/bin:/bin", "AWS_EC2_METADATA_DISABLED": "true"}
         dummies = {"AWS_ACCESS_KEY_ID": "x", "AWS_SECRET_ACCESS_KEY": "x"}
@@ -145,11 +141,6 @@ class Site:
             raise OSError(response.decode())
         return int(json.loads(response)["raft_index"])
 
-    def stop(self, name: str) -> None:
-        self.processes[name].terminate()
-        assert self.processes[name].wait(TIMEOUT_SECONDS) == 0
-        del self.processes[name]
-
     def kill(self, *names: str) -> None:
         """Stops all before it kills any, so that none reacts to the end of another."""
         processes = [self.processes.pop(name) for name in names]
@@ -197,20 +188,16 @@ def read_changes(site: Site, first: int, last: int) -> list[Any]:
 def freeze_cluster(site: Site, count: int = 3, scheme: str = "") -> None:
     """A cluster that is killed under writes, its archive and change feed, a backup and a dump."""
     archive = site.root / "archive"
-    flags = []
-    if site.has("--archive", "node"):
-        archive.mkdir()
-        flags += ["--archive", f"{scheme}file://{archive}"]
-    flags += ["--changes", "shop"] if site.has("--changes", "node") else []
-    site.start_nodes(count, flags)
-    site.record["settings"] = {"leader": "manual"} if site.has("config") else {}
+    archive.mkdir()
+    site.start_nodes(count, ["--archive", f"{scheme}file://{archive}", "--changes", "shop"])
+    site.record["settings"] = {"leader": "manual"}
     for key, value in site.record["settings"].items():
         site.run("config", "set", key, value, "--http-addr", site.http(1))
     site.execute("main", MAIN_SCHEMA)
     for name in ("shop", "dropped", "dropped-late"):
         request(site.http(1), f"/db/create?db={name}", "")
         site.execute(name, SHOP_SCHEMA)
-    site.run("db", "drop", *drop_arguments(site, "dropped"))
+    site.run("db", "drop", "dropped", "--force", "--http-addr", site.http(1))
 
     # Plain SQLite says what each commit leaves.
     model = sqlite3.connect(":memory:")
@@ -233,25 +220,16 @@ def freeze_cluster(site: Site, count: int = 3, scheme: str = "") -> None:
         site.kill("node3")
     for statement in SHOP_COMMITS[3:]:
         commit(statement)
-    site.run("db", "drop", *drop_arguments(site, "dropped-late"))
+    site.run("db", "drop", "dropped-late", "--force", "--http-addr", site.http(1))
     site.record |= {"query": SHOP_QUERY, "states": states}
 
     last = states[-1]["index"]
     site.run("backup", "backup.db", "--db", "shop", "--http-addr", site.http(1))
     (site.root / "dump.sql").write_bytes(request(site.http(1), "/db/backup?db=shop&fmt=sql"))
-    if "--changes" in flags:
-        site.record["changes"] = read_changes(site, site.record["created"], last)
-    if "--archive" in flags:
-        applied = site.store(1)["raft"]["applied_index"]
-        wait("the archive", lambda: json.loads((archive / "quire.json").read_text())["index"] >= applied)
+    site.record["changes"] = read_changes(site, site.record["created"], last)
+    applied = site.store(1)["raft"]["applied_index"]
+    wait("the archive", lambda: json.loads((archive / "quire.json").read_text())["index"] >= applied)
     kill_under_writes(site, [1, 2][:count])
-
-
-def drop_arguments(site: Site, name: str) -> list[str]:
-    force = [
-        flag for flag in ("--force", "--yes") if site.has(flag, "db", "drop") or site.has(f"{flag},", "db", "drop")
-    ]
-    return [name, *force, "--http-addr", site.http(1)]
 
 
 def freeze_encrypted(site: Site) -> None:
@@ -270,20 +248,12 @@ def freeze_app(site: Site) -> None:
     notes = sqlite3.connect(home / "notes.db")
     notes.executescript("CREATE TABLE notes AS SELECT 'imported' AS text")
     notes.close()
-    flags = ["--single=shop", "--db", "notes.db"]
-    flags += ["--dir", "data"] if site.has("--dir", "run") else ["--db", "data/shop.db"]
-    files = FILES if site.has("--files", "run") else {}
-    for name, text in files.items():
+    flags = ["--single=shop", "--db", "notes.db", "--dir", "data", "--files", "data"]
+    for name, text in FILES.items():
         (home / "data" / name).parent.mkdir(parents=True, exist_ok=True)
         (home / "data" / name).write_text(text)
-    if files:
-        flags += ["--files", "data"]
-        (home / "data/run.sh").chmod(0o750)
-        (home / "data/link").symlink_to("a/b")
-    if " 0.3." in site.run("--version"):
-        flags += ["--ignore", "!yarn.lock"]
-        for name in ("server.lock", "yarn.lock"):
-            (home / "data" / name).write_text("old")
+    (home / "data/run.sh").chmod(0o750)
+    (home / "data/link").symlink_to("a/b")
 
     def start(node: int, directory: Path) -> None:
         app = ["/usr/bin/python3", str(GALLERY), f"{site.ip}:{16000 + node}"]
@@ -298,79 +268,10 @@ def freeze_app(site: Site) -> None:
     for name in early:
         request(address, f"/{name}", uploads[name])
     wait("the standby's link", (standby / "data/shop.db").exists)
-    if files:
-        wait("the standby's files", (standby / "data/uploads" / early[-1]).exists)
+    wait("the standby's files", (standby / "data/uploads" / early[-1]).exists)
     request(address, f"/{late}", uploads[late])
     site.kill(*site.processes)
-    site.record["app"] = {"flags": flags, "uploads": uploads, "files": files}
-
-
-def freeze_lent_vote(site: Site) -> None:
-    """Two nodes. The first has stopped first, and has lent its vote to the other."""
-    site.start_nodes(2, [])
-    site.execute("main", [*MAIN_SCHEMA, *(f"INSERT INTO log VALUES (1, {n}, '')" for n in range(4))])
-    site.execute("main", ["UPDATE total SET n = 1"])
-    (site.root / "verdicts").write_text("try 1\nack 1\n")
-    site.stop("node1")
-    site.stop("node2")
-    assert (site.root / "node1/vote-lent").exists()
-
-
-BREAKPOINT = """
-#include <signal.h>
-#include <sys/syscall.h>
-#include <unistd.h>
-int kill(pid_t pid, int number) {
-    if (pid == getpid() && number == SIGKILL) return raise(SIGSTOP);
-    return (int)syscall(SYS_kill, pid, number);
-}
-"""
-LARGE_COMMIT = """
-import sqlite3, sys
-loader = sqlite3.connect(":memory:")
-loader.enable_load_extension(True)
-loader.load_extension(sys.argv[1])
-db = sqlite3.connect(f"file:{sys.argv[2]}?vfs=quire", uri=True, timeout=60, isolation_level=None)
-db.execute('''INSERT INTO big WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 12)
-              SELECT printf('%.*c', 40000, 'x') FROM n''')
-"""
-
-
-def freeze_stale_replica(site: Site) -> None:
-    """The third node has lost its wal-index during a large transaction, lacks that commit, and has led last."""
-    site.start_nodes(3, ["--stopped-timeout-ms", "600000"])
-    site.execute("main", [*MAIN_SCHEMA, "CREATE TABLE big(body BLOB)"])
-    (site.root / "verdicts").write_text("")
-    site.wait_applied(3)
-    library = site.root / "cache/breakpoint.so"
-    library.parent.mkdir(exist_ok=True)
-    subprocess.run(["gcc", "-shared", "-fPIC", "-xc", "-o", library, "-"], input=BREAKPOINT.encode(), check=True)
-    extension, file = site.quire.with_name("libquire_vfs.so"), site.root / "node1/db/main.db"
-    environment = {"LD_PRELOAD": str(library), "QUIRE_FAULT": "part.taken:3"}
-    app = subprocess.Popen(["/usr/bin/python3", "-c", LARGE_COMMIT, extension, file], env=environment)
-    site.processes["app"] = app
-
-    def status(node: int) -> Any:
-        return next(it for it in site.store(node)["databases"] if it["name"] == "main")
-
-    def count(node: int) -> int:
-        response = request(site.http(node), "/db/query?level=linearizable", '["SELECT count(*) FROM big"]')
-        return int(json.loads(response)["results"][0]["values"][0][0])
-
-    wait("the app to stop", lambda: "State:\tT" in Path(f"/proc/{app.pid}/status").read_text())
-    wait("the first parts", lambda: all(status(node).get("unfinished_parts") == 3 for node in (1, 2, 3)))
-    index = site.root / "node3/db/main.db-shm"
-    index.unlink()
-    wait("new files", lambda: index.exists() and status(3).get("index"))
-    app.send_signal(signal.SIGCONT)
-    assert app.wait(TIMEOUT_SECONDS) == 0
-    site.wait_applied(3)
-    assert [count(node) for node in (1, 2, 3)] == [12, 12, 0]
-    site.record["stale_checksum"] = status(3)["checksum"]
-    request(site.http(1), "/leader?wait", '{"id":"3"}')
-    wait("the stale node to lead", lambda: site.store(3)["raft"]["state"] == "Leader")
-    for node in (1, 2, 3):
-        site.stop(f"node{node}")
+    site.record["app"] = {"flags": flags, "uploads": uploads, "files": FILES}
 
 
 @contextmanager
@@ -389,12 +290,11 @@ def main() -> None:
     if len(sys.argv) != 3:
         sys.exit(__doc__)
     quire, commit = Path(sys.argv[1]).resolve(), sys.argv[2][:7]
-    scenarios: dict[str, Callable[[Site], None]] = {"cluster": freeze_cluster}
-    probe = Site(quire, Path())
-    scenarios |= {"encrypted": freeze_encrypted} if probe.has("archive-key") else {}
-    scenarios |= {"app": freeze_app} if probe.has("--single", "run") else {}
-    scenarios |= {"lent-vote": freeze_lent_vote} if commit == "8ade02e" else {}
-    scenarios |= {"stale-replica": freeze_stale_replica} if commit == "ed28026" else {}
+    scenarios: dict[str, Callable[[Site], None]] = {
+        "cluster": freeze_cluster,
+        "encrypted": freeze_encrypted,
+        "app": freeze_app,
+    }
     roots = {name: Path(f"/tmp/quire-frozen-{commit}-{name}") for name in scenarios}
     for name, root in roots.items():
         with open_site(quire, root) as site:
