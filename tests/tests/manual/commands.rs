@@ -13,10 +13,12 @@ const FOREIGN_FLAGS: &[&str] = &[
     "--build-arg",            // docker build
     "--datastore-endpoint",   // k3s
     "--die-on-term",          // uWSGI
+    "--failed",               // .ci/full
     "--nojail",               // Fossil
     "--nolock",               // Datasette
     "--pair",                 // the chaos binary
     "--pgo",                  // packaging/release
+    "--profile",              // nextest
     "--tabs",                 // the shell's .import
     "--upgrade",              // the chaos binary
     "--wipes",                // the chaos binary
