@@ -3,8 +3,9 @@
 //! A node writes its HTTP address to `DIR/http-addr`, as `--http-addr` of a command takes it. The file counts only while
 //! that node runs, as another one may have the default port by now.
 
-use crate::cli::configure::{SERVICE_DIR, user_data_dir};
+use anyhow::Context as _;
 use quire_node_engine::config::Config;
+use quire_node_util::files::directory_from_env;
 use quire_vfs::gate::address::SocketPath;
 use quire_vfs::shim::vfs::SOCKET;
 use std::convert::Infallible;
@@ -13,13 +14,25 @@ use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The default of `--http-addr`, which [`resolve`] replaces. It is no valid address.
 pub(super) const LOCAL_NODE: &str = "the local node";
 /// The address of a node without `--http-addr`.
 const DEFAULT_HTTP_ADDR: &str = "127.0.0.1:4001";
 const ADDRESS_FILE: &str = "http-addr";
+
+/// Data directory of the system service.
+pub(crate) const SERVICE_DIR: &str = "/var/lib/quire";
+
+/// Default data directory of a node that a user starts.
+pub(crate) fn user_data_dir() -> anyhow::Result<PathBuf> {
+    let own = directory_from_env("XDG_DATA_HOME")
+        .or_else(|| Some(directory_from_env("HOME")?.join(".local/share")));
+    Ok(own
+        .context("there is no home directory; name a directory for the node with --data-dir")?
+        .join("quire"))
+}
 
 pub(super) fn resolve(address: &str) -> Result<String, Infallible> {
     Ok(if address == LOCAL_NODE { default_address() } else { address.to_owned() })
@@ -80,7 +93,7 @@ pub(crate) fn publish(config: &Config) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::NodeArgs;
+    use quire_node_engine::config::args::NodeArgs;
     use std::os::unix::net::UnixListener;
 
     #[test]

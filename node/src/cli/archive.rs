@@ -1,9 +1,10 @@
 //! `quire restore --archive`: restores databases from an archive to files. It needs no running node.
 
-use super::backup::{BackupTarget, confirm_overwrite};
+use super::backup::confirm_overwrite;
 use super::cleanup::{CleanupGuard, private_directory};
 use super::client::{Client, list, text};
 use super::database::{DatabaseList, ListedDatabase};
+use super::download::BackupTarget;
 use super::{database, progress, time};
 use crate::args::{ClientArgs, RestoreArgs};
 use anyhow::{Context as _, anyhow, bail, ensure};

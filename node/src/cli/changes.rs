@@ -9,9 +9,9 @@ mod position;
 mod snapshot;
 mod webhook;
 
-use super::EXIT_BROKEN_PIPE;
-use super::backup::{escape, tables};
 use super::client::Client;
+use super::pipe::EXIT_BROKEN_PIPE;
+use super::query::{escape, tables};
 use crate::args::ChangesArgs;
 use anyhow::{Context as _, bail};
 use lines::{LineHead, LineSink, Lines};

@@ -2,7 +2,7 @@
 //! invitation and the machine supply the rest. So neither the first node of a cluster nor a restarted node needs a
 //! flag.
 
-use super::directory_from_env;
+use crate::args::local_node::{SERVICE_DIR, user_data_dir};
 use crate::args::read_config;
 use anyhow::{Context as _, anyhow, bail};
 use quire_node_engine::config::Config;
@@ -21,18 +21,6 @@ use std::path::{Path, PathBuf};
 const RAFT_PORT: u16 = 4002;
 /// File in the data directory with the node's last Raft address.
 const RAFT_ADDR_FILE: &str = "raft-addr";
-
-/// Data directory of the system service.
-pub(crate) const SERVICE_DIR: &str = "/var/lib/quire";
-
-/// Default data directory of a node that a user starts.
-pub(crate) fn user_data_dir() -> anyhow::Result<PathBuf> {
-    let own = directory_from_env("XDG_DATA_HOME")
-        .or_else(|| Some(directory_from_env("HOME")?.join(".local/share")));
-    Ok(own
-        .context("there is no home directory; name a directory for the node with --data-dir")?
-        .join("quire"))
-}
 
 /// Default data directory for apps: the system service's if it exists and the user has no node, else the user's.
 pub(super) fn default_app_data_dir() -> anyhow::Result<PathBuf> {

@@ -1,10 +1,10 @@
 //! Confirmation prompts. A destructive command shows what will be lost and prompts, unless it has `--yes`, or
 //! its standard input or error is not a terminal: scripts are never prompted.
 
-use super::shell::visible;
 use crate::args::ConfirmArgs;
 use anyhow::ensure;
 use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices as Key, tcgetattr, tcsetattr};
+use quire_node_util::escape::visible;
 use std::io::{self, BufRead as _, IsTerminal as _, stderr, stdin};
 
 /// The error if the user doesn't confirm.

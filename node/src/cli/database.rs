@@ -4,11 +4,11 @@
 //! Any HTTP write without `db=` creates `main`, even one that fails. So an empty `main` beside other databases is suspect:
 //! commands that copy a database refuse to assume it, and the others warn.
 
-use super::backup::{databases, escape};
 use super::client::{Client, StatusError, list, text};
-use super::display::line;
+use super::query::escape;
 use crate::args::ConfirmArgs;
 use anyhow::{Context as _, bail, ensure};
+use quire_node_util::escape::line;
 pub(super) use quire_node_util::name::MAIN;
 use quire_node_util::name::{FILES_SUFFIX, default_database};
 use serde::Deserialize;
@@ -179,6 +179,12 @@ pub(super) fn choose_to_load(
     Ok(name)
 }
 
+/// The entries of `/db/list`.
+pub(super) fn databases(client: &Client) -> anyhow::Result<Vec<Value>> {
+    let list = client.get("/db/list")?;
+    Ok(list["databases"].as_array().context("the node did not list its databases")?.clone())
+}
+
 /// The names in a response of `/db/list`.
 pub(super) fn names(databases: &[Value]) -> Vec<String> {
     databases.iter().map(|database| text(&database["name"]).to_owned()).collect()
@@ -232,7 +238,7 @@ pub(super) fn warn_of_virtual_tables(client: &Client, name: &str, tables: &[Stri
         if response.is_ok_and(|response| response["results"][0]["values"][0][0] == 1) {
             eprintln!(
                 "quire: warning: {} is a virtual table, so its changes are listed under its shadow tables: leave out --table",
-                super::display::line(table)
+                line(table)
             );
         }
     }

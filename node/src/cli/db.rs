@@ -22,7 +22,7 @@ pub fn run(what: &Db) -> anyhow::Result<ExitCode> {
             let name = database.name();
             quire_node_util::name::check(name)?;
             let client = Client::with(args)?;
-            let entry = backup::databases(&client)?.into_iter().find(|db| db["name"] == name);
+            let entry = database::databases(&client)?.into_iter().find(|db| db["name"] == name);
             let Some(entry) = entry else { bail!("there is no database {name}: `quire db list` lists them") };
             if !force && entry["pages"].as_u64() != Some(1) {
                 bail!("{name} is not empty: {} bytes; drop it with --force", entry["bytes"]);
@@ -42,7 +42,7 @@ pub fn run(what: &Db) -> anyhow::Result<ExitCode> {
             print(args.json, &dropped, format_args!("Dropped {name}."));
         }
         Db::List { client: args } => {
-            let databases = backup::databases(&Client::with(args)?)?;
+            let databases = database::databases(&Client::with(args)?)?;
             if args.json {
                 println!("{}", json!({ "databases": databases }));
                 return Ok(ExitCode::SUCCESS);

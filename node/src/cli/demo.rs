@@ -3,7 +3,7 @@
 
 use super::client::{list, text};
 use super::local::{LocalCluster, LocalNode, find_extension, scaled_timeout};
-use super::print_line;
+use super::pipe::print_line;
 use super::progress::style;
 use super::stock_app::StockApp;
 use super::verify;

@@ -1,14 +1,15 @@
 //! Shows the rows that differ between two points in time: `quire db diff`, one commit in `quire history`, and the
 //! previews of `quire undo` and `quire db revert`.
 
-use super::backup::{escape, tables};
 use super::client::{Client, LOAD_TIMEOUT, StatusError, list, text};
 use super::display::{count, line};
 use super::progress::spinner;
+use super::query::{escape, tables};
 use super::{database, time};
 use crate::args::DiffArgs;
 use anyhow::{Context as _, ensure};
 use indicatif::HumanCount;
+use quire_node_util::escape::visible;
 use serde::Deserialize;
 use serde_json::Value;
 use std::process::ExitCode;
@@ -65,7 +66,7 @@ fn object(difference: &Value) -> (&'static str, String) {
 fn print(difference: &Value, limit: usize) {
     let (kind, name) = object(difference);
     println!("{kind} {name}");
-    let print = |text: String| println!("{}", super::shell::visible(&text));
+    let print = |text: String| println!("{}", visible(&text));
     let Some(rows) = difference["rows"].as_array() else {
         for (mark, side) in [('-', "was"), ('+', "is")] {
             if let Some(sql) = difference[side].as_str() {

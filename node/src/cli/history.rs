@@ -7,7 +7,7 @@
 use super::client::{Client, LOAD_TIMEOUT, list, text};
 use super::diff::{self, RowCounts};
 use super::display::{Hint, line};
-use super::{backup, database, progress, time};
+use super::{database, progress, query, time};
 use crate::args::{ChangeKind, CommitFilterArgs, HistoryArgs, UndoArgs};
 use anyhow::{Context as _, bail};
 use clap::ValueEnum as _;
@@ -175,7 +175,7 @@ impl History {
         let History { args, client, name, .. } = self;
         let last = if self.is_filtered() { PAGE_SIZE } else { args.limit.saturating_add(1).min(PAGE_SIZE) };
         let (to, key, timeout) =
-            (backup::escape(to), diff::selection(&[], &args.rows.key), LOAD_TIMEOUT.as_secs());
+            (query::escape(to), diff::selection(&[], &args.rows.key), LOAD_TIMEOUT.as_secs());
         let response = client.open_long(&format!(
             "/db/changes?db={name}&last={last}&to={to}&counts{key}&timeout={timeout}s"
         ))?;

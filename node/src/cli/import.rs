@@ -4,7 +4,7 @@
 use super::client::Client;
 use super::display::{count, line};
 use super::shell::import;
-use super::{backup, confirm, database, progress, restore, shell};
+use super::{confirm, database, progress, restore, shell, upload};
 use crate::args::ImportArgs;
 use anyhow::{Context as _, anyhow, bail};
 use encoding_rs::Encoding;
@@ -13,6 +13,7 @@ use quire_node_server::backup::import::{
     Commas, ImportColumn, ImportOptions, Plan, encoding, looks_like_rows, separator,
 };
 use quire_node_server::backup::input::Input;
+use quire_node_util::escape::visible;
 use quire_node_util::header::has_sqlite_header;
 use quire_node_util::keywords::quoted;
 use serde_json::{Value, json};
@@ -39,17 +40,17 @@ pub(super) fn run(args: &ImportArgs) -> anyhow::Result<ExitCode> {
     }
     let source = match (database, encoding) {
         (None, Some(encoding)) => {
-            restore::StableFile::copied(Input::copy_of(input.text(encoding)?, &input.name)?)?
+            upload::StableFile::copied(Input::copy_of(input.text(encoding)?, &input.name)?)?
         }
-        (None, None) if input.is_copy => restore::StableFile::copied(input)?,
+        (None, None) if input.is_copy => upload::StableFile::copied(input)?,
         (database, _) => {
             // Close the input before SQLite opens the file, as closing a file drops all locks that the process has on
             // it.
             drop(input);
-            restore::StableFile::open(database.as_deref().unwrap_or(path))?
+            upload::StableFile::open(database.as_deref().unwrap_or(path))?
         }
     };
-    let done = restore::load(&client, source, &name, args.force)?;
+    let done = upload::load(&client, source, &name, args.force)?;
     restore::report(&[done], args.client.json);
     Ok(ExitCode::SUCCESS)
 }
@@ -62,7 +63,7 @@ fn stem(path: &Path) -> Option<(&str, &str)> {
 }
 
 fn is_table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) -> anyhow::Result<bool> {
-    let is_sqlite = input.bytes().and_then(|mut bytes| restore::is_sqlite(&mut bytes));
+    let is_sqlite = input.bytes().and_then(|mut bytes| upload::is_sqlite(&mut bytes));
     // A corrupt file is sent to the node, which reports the error.
     if is_sqlite.unwrap_or(true) {
         return Ok(false);
@@ -98,7 +99,7 @@ fn table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) 
     let client = Client::with(&args.client)?;
     let name = &database::choose_to_load(&client, args.db.as_deref(), args.force, args.confirm)?;
     let mut session = shell::session(&args.client, name)?;
-    let exists = backup::databases(&client)?.iter().any(|db| db["name"] == **name);
+    let exists = database::databases(&client)?.iter().any(|db| db["name"] == **name);
     let existing_columns =
         if exists { import::columns(&mut session, &options.table).map_err(failed)? } else { Vec::new() };
     let plan = Plan::new(&|| session.should_continue(), input, &options, &existing_columns)?;
@@ -131,7 +132,7 @@ fn table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) 
     };
     report(args, name, &plan, &options.table, rows);
     for warning in &plan.warnings {
-        eprintln!("quire: {}", shell::visible(warning));
+        eprintln!("quire: {}", visible(warning));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -155,5 +156,5 @@ fn report(args: &ImportArgs, name: &str, plan: &Plan<'_>, table: &str, rows: u64
     let columns: Vec<String> = columns.map(column).collect();
     let what = if plan.is_new { "the new table" } else { "table" };
     let message = format!("{name}: {} into {what} {table} ({})", count(rows, "row"), columns.join(", "));
-    println!("{}", shell::visible(&message));
+    println!("{}", visible(&message));
 }

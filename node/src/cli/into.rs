@@ -4,10 +4,11 @@
 //! The command skips a database that is already in the requested state, so an interrupted restore can be run again.
 
 use super::archive::{ArchiveSource, check_all_restored, restore_each};
-use super::backup::databases;
 use super::cleanup::{CleanupGuard, private_directory};
 use super::client::Client;
-use super::restore::{StableFile, confirm_replace, load, report};
+use super::database::databases;
+use super::restore::{confirm_replace, report};
+use super::upload::{StableFile, load};
 use crate::args::RestoreArgs;
 use anyhow::{Context as _, ensure};
 use quire_node_archive::ArchiveError;

@@ -2,8 +2,9 @@
 //! cluster key and the members' addresses.
 
 use super::client::{Client, list};
-use super::configure::{SERVICE_DIR, default_app_data_dir};
+use super::configure::default_app_data_dir;
 use super::display::quoted;
+use crate::args::local_node::SERVICE_DIR;
 use crate::args::{ClientArgs, InviteArgs, local_node};
 use anyhow::{Context as _, bail, ensure};
 use quire_node_engine::config::invitation::Invitation;

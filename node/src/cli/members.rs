@@ -1,11 +1,12 @@
 //! `quire leader`, `quire remove` and `quire rotate-key`: leadership, membership and the cluster key.
 
-use super::client::{Client, list, members, print};
+use super::client::{Client, print};
 use super::confirm;
+use super::removal::{confirm_removal, request_removal};
 use crate::args::{ClientArgs, LeaderArgs, RemoveArgs};
 use quire_node_server::health::responses::Member;
 use serde::Deserialize as _;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::process::ExitCode;
 
 /// Transfers leadership if requested, and prints the leader. Fails if there is none or the transfer fails.
@@ -37,35 +38,6 @@ pub fn remove(args: &RemoveArgs) -> anyhow::Result<ExitCode> {
         format_args!("node {id} is not a member any more; stop it, and never use its id again"),
     );
     Ok(ExitCode::SUCCESS)
-}
-
-/// Removes member `id`, and prints the node's warnings.
-pub(super) fn request_removal(client: &Client, id: &str) -> anyhow::Result<()> {
-    let response = client.delete_json("/remove", &json!({ "id": id }))?;
-    for warning in list(&response["warnings"]).filter_map(Value::as_str) {
-        eprintln!("quire: warning: {warning}; see `quire status`");
-    }
-    Ok(())
-}
-
-/// Shows the members, and prompts for confirmation before member `id` is removed.
-pub(super) fn confirm_removal(client: &Client, id: &str) -> anyhow::Result<()> {
-    let mut loss = String::from("Members now:\n");
-    // The user may lack the permission to list them.
-    let nodes = client.get("/nodes?nonvoters&ver=2&details").map(|nodes| members(&nodes));
-    for node in nodes.as_deref().unwrap_or_default() {
-        let node = Member::deserialize(node)?;
-        let state = if node.reachable { "up" } else { "unreachable" };
-        let name = node.name.as_ref().map(|name| format!(" ({name})")).unwrap_or_default();
-        loss += &format!("  node {}{name} at {}: {}, {state}\n", node.id, node.addr, node.role());
-    }
-    if nodes.is_err() {
-        loss.clear();
-    }
-    loss += &format!(
-        "This removes node {id} permanently. It can rejoin only with a new id and an empty data directory."
-    );
-    confirm::ask(&loss, Some(id))
 }
 
 /// Rotates the cluster key; fails unless the old key is revoked on all members.

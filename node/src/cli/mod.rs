@@ -11,6 +11,7 @@ mod cleanup;
 pub mod client;
 pub(crate) mod configure;
 mod confirm;
+mod connection;
 mod console;
 mod database;
 pub(crate) mod db;
@@ -18,6 +19,7 @@ mod definition;
 pub(crate) mod demo;
 mod diff;
 mod display;
+mod download;
 mod dump_body;
 mod events;
 pub(crate) mod extension;
@@ -37,11 +39,15 @@ mod manual;
 pub(crate) mod members;
 pub(crate) mod node;
 pub(crate) mod passwd;
+mod password;
+mod pipe;
 mod process_1;
 mod progress;
+mod query;
 mod ready;
 pub(crate) mod recover;
 mod released;
+mod removal;
 pub(crate) mod restore;
 mod revert;
 pub(crate) mod run;
@@ -56,43 +62,19 @@ mod time;
 mod token;
 pub(crate) mod tx;
 mod undo;
+mod upload;
 pub mod verify;
 
 use crate::args::{ChangesArgs, Cli, CliCommand};
+use pipe::{end_on_broken_pipe, handle_broken_pipe};
+use quire_node_util::escape::visible;
 use quire_node_util::files::directory_from_env;
 use std::process::ExitCode;
-
-/// Like `println!`, for a command that has child processes. If standard output is closed, as by `head`, the macro
-/// returns the error from the calling function, so that the command stops its children before it exits.
-macro_rules! print_line {
-    ($($text:tt)*) => {
-        std::io::Write::write_fmt(&mut std::io::stdout(), format_args!("{}\n", format_args!($($text)*)))?
-    };
-}
-use print_line;
-
-/// The exit status of a program that is killed by SIGPIPE.
-const EXIT_BROKEN_PIPE: u8 = 141;
-
-/// Restores the default action of SIGPIPE, so that a command exits when a reader such as `head` closes its
-/// output.
-fn end_on_broken_pipe() {
-    use nix::sys::signal::{SigHandler, Signal, signal};
-    // SAFETY: the default action runs no code of this program, and no thread relies on a different action yet.
-    let _ = unsafe { signal(Signal::SIGPIPE, SigHandler::SigDfl) };
-}
 
 /// Prints the error of a command. Control characters are escaped, as the text may come from files, nodes and
 /// databases.
 pub fn print_error(error: &anyhow::Error) {
-    eprintln!("quire: {}", shell::visible(&format!("{error:#}")));
-}
-
-fn handle_broken_pipe(result: anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
-    result.or_else(|error| match error.downcast_ref::<std::io::Error>() {
-        Some(why) if why.kind() == std::io::ErrorKind::BrokenPipe => Ok(EXIT_BROKEN_PIPE.into()),
-        _ => Err(error),
-    })
+    eprintln!("quire: {}", visible(&format!("{error:#}")));
 }
 
 /// Resolves the default database, and converts local times to absolute times.

@@ -1,14 +1,15 @@
 //! `quire db revert`, `quire app revert` and `quire db fork` commit historical states, through a node that has an
 //! archive. A fork of the present needs none.
 
-use super::backup::{BackupTarget, download, escape, tables};
 use super::cleanup::{CleanupGuard, private_directory};
 use super::client::{Client, LOAD_TIMEOUT, StatusError, list, text};
 use super::diff::{self, PREVIEW_ROWS};
 use super::display::{Hint, count, line};
+use super::download::{BackupTarget, download};
 use super::progress::spinner;
-use super::restore::{StableFile, load};
+use super::query::{escape, tables};
 use super::undo::explain_refusal;
+use super::upload::{StableFile, load};
 use super::{confirm, database, time};
 use crate::args::{AppRevertArgs, ForkArgs, RevertArgs};
 use anyhow::ensure;

@@ -2,10 +2,10 @@
 
 use super::archive_key;
 use super::client::{Client, list, text};
-use super::shell::visible;
 use crate::args::ConfigAction;
 use quire_node_archive::url::archive_url;
 use quire_node_engine::config::shared::{ZERO_RETENTION, check_key, describe_default};
+use quire_node_util::escape::visible;
 use serde_json::{Value, json};
 use std::process::ExitCode;
 

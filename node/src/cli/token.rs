@@ -2,7 +2,7 @@
 //! be a node of that cluster ([`quire_node_server::api::token`]). Nothing is cached, as the node may have been replaced by
 //! another listener, and the token by a key rotation.
 
-use super::configure::{SERVICE_DIR, user_data_dir};
+use crate::args::local_node::{SERVICE_DIR, user_data_dir};
 use quire_node_engine::node::local_auth::TOKEN_FILE;
 use quire_node_server::api::token::{CHALLENGE, TokenProof};
 use quire_node_util::files::directory_from_env;

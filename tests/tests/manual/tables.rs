@@ -95,8 +95,8 @@ fn the_table_of_exit_statuses_is_complete() {
             }
         }
     }
-    // All commands share the constants of `mod.rs`, and the statuses of `main`, of clap and of signals.
-    let (common, own): (Vec<_>, Vec<_>) = actual.into_iter().partition(|(module, _)| module == "mod");
+    // All commands share the constants of `pipe.rs`, and the statuses of `main`, of clap and of signals.
+    let (common, own): (Vec<_>, Vec<_>) = actual.into_iter().partition(|(module, _)| module == "pipe");
     let common =
         common.into_iter().map(|(_, status)| status).chain(["0", "1", "2", "128 + N"].map(String::from));
     assert_same(rows("exit-status.md", "status").into_iter().map(|(status, _)| status), common);

@@ -20,7 +20,8 @@ mod workload;
 mod writers;
 
 use super::local::{LocalCluster, find_extension};
-use super::{client, host, print_line};
+use super::pipe::print_line;
+use super::{client, connection};
 use crate::args::{BenchArgs, BenchCommand};
 use anyhow::{Context as _, anyhow};
 use nix::libc::{SIGHUP, SIGINT, SIGTERM};
@@ -49,7 +50,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 macro_rules! print_line_unless {
     ($as_json:expr, $($text:tt)*) => {
         if !$as_json {
-            $crate::cli::print_line!($($text)*);
+            $crate::cli::pipe::print_line!($($text)*);
         }
     };
 }
@@ -152,7 +153,7 @@ impl Testbed {
     fn open_with(&self, node: u64, name: &str, parameters: &str) -> anyhow::Result<Connection> {
         let path = std::path::absolute(self.cluster.node(node)?.database(name))?;
         let extension = find_extension(self.extension.as_deref())?;
-        host::open(Some(&extension), &format!("file:{}?vfs=quire{parameters}", path.display()))
+        connection::open(Some(&extension), &format!("file:{}?vfs=quire{parameters}", path.display()))
     }
 }
 

@@ -8,7 +8,7 @@
 use super::lines::{LineHead, LineSink, Lines};
 use super::nodes::{FeedNodes, FollowError, check_exact, check_response};
 use super::position::Position;
-use crate::cli::backup::escape;
+use crate::cli::query::escape;
 use anyhow::{Context as _, bail};
 use std::io::{Read, Seek as _, Write as _};
 use std::time::{Duration, Instant};

@@ -6,8 +6,8 @@
 use crate::args::ClientArgs;
 use crate::cli::client::{Client, describe_error, error_message};
 use crate::cli::failover::Failover;
-use crate::cli::shell::visible;
 use quire_node_server::health::readiness::lacks_leader;
+use quire_node_util::escape::visible;
 use serde_json::Value;
 use std::thread::sleep;
 use std::time::{Duration, Instant};

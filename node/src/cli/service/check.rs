@@ -10,10 +10,10 @@ use super::{
     ARCHIVE_DROP_IN, NODE_UNIT, NODE_USER, START_DROP_IN, UNIT_DIR, app_units, check_not_foreign, is_foreign,
     mounts, new_settings, readers, sidecars, syntax, unit_name, variables,
 };
+use crate::args::local_node::SERVICE_DIR;
 use crate::args::{AppField, ServiceCheckArgs, ValueKind};
-use crate::cli::configure::SERVICE_DIR;
 use crate::cli::display::quoted;
-use crate::cli::print_line;
+use crate::cli::pipe::print_line;
 use anyhow::{Context as _, ensure};
 use nix::unistd::{Group, User, getgrouplist, setgid, setgroups, setuid};
 use quire_node_archive::key::{ArchiveKeys, KEY_VARIABLE};

@@ -36,8 +36,9 @@ mod variables;
 
 pub(super) use invite::commands_for_next_machine;
 
-use super::configure::{SERVICE_DIR, configure};
-use super::print_line;
+use super::configure::configure;
+use super::pipe::print_line;
+use crate::args::local_node::SERVICE_DIR;
 use crate::args::{AppField, InstallArgs, NodeArgs, ServiceAction, ValueKind};
 use anyhow::{Context as _, bail, ensure};
 use nix::unistd::{Group, User, geteuid};

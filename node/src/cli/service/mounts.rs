@@ -6,7 +6,7 @@
 use super::UNIT_DIR;
 use super::syntax::{exec_word, path_word};
 use super::systemd::execute;
-use crate::cli::configure::SERVICE_DIR;
+use crate::args::local_node::SERVICE_DIR;
 use anyhow::{Context as _, ensure};
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};

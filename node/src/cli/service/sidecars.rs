@@ -5,7 +5,7 @@ use super::systemd::{execute, is_active, systemctl};
 use super::unit::{self, UnitTemplate};
 use super::{UNIT_DIR, is_foreign, read, set_unit, unit_name};
 use crate::args::SidecarSpec;
-use crate::cli::print_line;
+use crate::cli::pipe::print_line;
 use anyhow::Context as _;
 use std::path::Path;
 

@@ -2,7 +2,7 @@
 //! may need credentials.
 
 use super::NODE_UNIT;
-use crate::cli::configure::SERVICE_DIR;
+use crate::args::local_node::SERVICE_DIR;
 use anyhow::{Context as _, anyhow, ensure};
 use quire_node_apps::{AppStartup, printable};
 use quire_node_archive::store::witness::REMEDY;

@@ -7,8 +7,9 @@ use super::mode::{Mode, Printer};
 use super::nodes::error_message;
 use super::reply::Rows;
 use super::{Shell, Style};
-use crate::cli::backup::escape;
 use crate::cli::client::members;
+use crate::cli::query::escape;
+use crate::cli::removal;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -88,8 +89,8 @@ pub(super) fn remove(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
     shell.session.check_no_transaction(".remove")?;
     let client = shell.session.nodes.reachable_client()?;
     if shell.may_ask() {
-        crate::cli::members::confirm_removal(&client, id)?;
+        removal::confirm_removal(&client, id)?;
     }
-    crate::cli::members::request_removal(&client, id)?;
+    removal::request_removal(&client, id)?;
     Ok(shell.output.line(&format!("node {id} is removed"))?)
 }

@@ -5,8 +5,8 @@ use super::error::ShellError;
 use super::nodes::Server;
 use super::output::ShellOutput;
 use super::{Flow, Shell};
-use crate::cli::backup::{self, BackupTarget};
-use crate::cli::{confirm, database, dump_body, restore};
+use crate::cli::download::BackupTarget;
+use crate::cli::{confirm, database, download, dump_body, query, upload};
 use quire_node_util::user_files::Privacy;
 use serde_json::Value;
 use std::fs::{File, Metadata};
@@ -58,7 +58,7 @@ fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Re
     let name = shell.session.database()?;
     let path = format!("/db/backup?{state}&{parameters}");
     let done =
-        backup::save(&client, &path, &name, true, &target, Privacy::of([&name]), !shell.session.is_named);
+        download::save(&client, &path, &name, true, &target, Privacy::of([&name]), !shell.session.is_named);
     let done = done.map_err(|error| interrupted(shell, error))?;
     if target.is_file() {
         shell.output.line(&format!("{name}: {} bytes in {file}", done.bytes))?;
@@ -83,7 +83,7 @@ pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError>
         shell.session.check_no_transaction(".dump")?;
     }
     let tables = operands.get(1..).unwrap_or_default();
-    let parameters = format!("{}{}", dump_body::PARAMETERS, backup::tables(tables));
+    let parameters = format!("{}{}", dump_body::PARAMETERS, query::tables(tables));
     if let Some(file) = operands.first().filter(|file| *file != "-") {
         // In `sqlite3`, the first argument is a pattern of tables too. It has no `--force`.
         let is_ambiguous =
@@ -103,7 +103,7 @@ pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError>
     let client = shell.session.nodes.reachable_client()?;
     let privacy = Privacy::of([shell.session.database()?]);
     let path = format!("/db/backup?{state}&{parameters}");
-    let response = backup::fetch(&client, &path).map_err(|error| interrupted(shell, error))?;
+    let response = download::fetch(&client, &path).map_err(|error| interrupted(shell, error))?;
     shell.output.restrict(privacy);
     let mut script = BufReader::new(dump_body::checked(&path, response));
     let mut line = Vec::new();
@@ -142,8 +142,8 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
     {
         confirm::ask(&format!("This replaces {content} with {file}."), Some(&name))?;
     }
-    let source = restore::StableFile::open(Path::new(file))?;
-    let loaded = restore::load(&client, source, &name, should_replace);
+    let source = upload::StableFile::open(Path::new(file))?;
+    let loaded = upload::load(&client, source, &name, should_replace);
     let loaded = loaded.map_err(|error| interrupted(shell, error))?;
     // rqlite reports an error of the script in the results.
     let errors =

@@ -6,7 +6,7 @@ use super::complete::Names;
 use super::dot_cluster::print;
 use super::error::ShellError;
 use super::output::visible;
-use crate::cli::backup;
+use crate::cli::database;
 use serde_json::json;
 use unicode_width::UnicodeWidthStr;
 
@@ -104,6 +104,6 @@ pub(super) fn dbs(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
     }
     shell.session.check_quire_server(".dbs")?;
     let client = shell.session.nodes.reachable_client()?;
-    let all = backup::databases(&client)?;
+    let all = database::databases(&client)?;
     print(shell, &["name", "page_size", "bytes", "index", "fenced"], &all)
 }

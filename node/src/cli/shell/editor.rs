@@ -3,8 +3,8 @@
 
 use super::Shell;
 use super::complete::{Completions, Names, offer};
-use crate::cli::directory_from_env;
 use anyhow::Context as _;
+use quire_node_util::files::directory_from_env;
 use rustyline::completion::{Completer, FilenameCompleter, Pair};
 use rustyline::config::Behavior;
 use rustyline::highlight::Highlighter;

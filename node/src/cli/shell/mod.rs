@@ -34,9 +34,9 @@ mod statement;
 mod table;
 mod temporary;
 
-use super::EXIT_BROKEN_PIPE;
 use super::failover::Failover;
-use super::{passwd, time};
+use super::pipe::EXIT_BROKEN_PIPE;
+use super::{password, time};
 use crate::args::{ClientArgs, ShellArgs};
 use anyhow::{Context as _, bail, ensure};
 use editor::Editor;
@@ -46,7 +46,7 @@ use interrupt::Interrupt;
 use mode::{DEFAULT_SEPARATOR, Mode, Printer, Style};
 use nodes::{Nodes, Server};
 use output::ShellOutput;
-pub(super) use output::visible;
+use output::visible;
 use pinned::PinnedState;
 use quire_node_server::sql::MAX_BODY;
 use rustyline::error::ReadlineError;
@@ -179,7 +179,7 @@ fn user(given: Option<&String>) -> anyhow::Result<Option<String>> {
     }
     let password = match std::env::var("QUIRE_PASSWORD") {
         Ok(password) => password,
-        Err(_) if stdin().is_terminal() => passwd::ask(&format!("Password of {user}: "))?,
+        Err(_) if stdin().is_terminal() => password::ask(&format!("Password of {user}: "))?,
         Err(_) => bail!("--user {user}: set QUIRE_PASSWORD, or give --user NAME:PASSWORD"),
     };
     Ok(Some(format!("{user}:{password}")))

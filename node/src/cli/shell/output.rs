@@ -1,16 +1,17 @@
 //! Where results go: standard output or a file. At a terminal, control characters in values are shown as
 //! text, so that no value can control the terminal.
 
-use crate::cli::backup;
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow, ensure};
+use quire_node_local::paths::{AppPath, follow};
 use quire_node_util::files::{may_exist, path_of};
+use quire_node_util::user_files;
 use quire_node_util::user_files::Privacy;
 use std::borrow::Cow;
 use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal, Write, stdout};
 use std::path::Path;
 
-pub(in crate::cli) use quire_node_util::escape::visible;
+pub(super) use quire_node_util::escape::visible;
 
 pub(super) struct ShellOutput {
     to: BufWriter<Box<dyn Write>>,
@@ -42,7 +43,7 @@ impl ShellOutput {
     /// Creates or truncates a file.
     pub(super) fn file(path: &Path) -> anyhow::Result<ShellOutput> {
         let is_new = !may_exist(path);
-        let to = backup::create(path).with_context(|| path.display().to_string())?;
+        let to = create(path).with_context(|| path.display().to_string())?;
         let file = to.metadata()?.is_file().then(|| to.try_clone()).transpose()?;
         Ok(ShellOutput { file, is_new, ..ShellOutput::to(to) })
     }
@@ -91,4 +92,16 @@ impl ShellOutput {
         self.flush()?;
         self.file.as_ref().map_or(Ok(()), File::sync_all)
     }
+}
+
+/// Creates or truncates a text file. Refuses to overwrite a SQLite database or a file of a replicated database.
+fn create(file: &Path) -> anyhow::Result<File> {
+    let is_replicated = matches!(follow(file), Ok(AppPath::Replicated { .. } | AppPath::Interrupted { .. }));
+    ensure!(!is_replicated, "this is a database; name another file");
+    user_files::truncate(file).map_err(|error| match file.parent() {
+        Some(directory) if error.kind() == io::ErrorKind::NotFound => {
+            anyhow!("there is no directory {}", directory.display())
+        }
+        _ => error.into(),
+    })
 }

@@ -21,9 +21,9 @@ use super::statement::{
     changes_rows, history_functions, kind, pragma_assignment, temporary_object, unexpected_word,
     write_setting,
 };
-use crate::cli::backup::escape;
 use crate::cli::client::{Client, error_and_body};
 use crate::cli::database::{self, DatabaseList, LIST_PATH, MAIN};
+use crate::cli::query::escape;
 use quire_node_server::sql::interactive::TransactionError;
 use quire_node_server::sql::words::words;
 use quire_node_server::sql::{MAX_BODY, SQL_ERROR_CODE};

@@ -3,7 +3,7 @@
 use super::{CASES, Case, Figures, Modes, Turn};
 use crate::args::BenchWritersArgs;
 use crate::cli::bench::median_of;
-use crate::cli::print_line;
+use crate::cli::pipe::print_line;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
