@@ -4,15 +4,14 @@
 //! All commands share one grammar: `--db NAME`, `--table TABLE`, `--at`, `--from` and `--to TIME`, `--force` to
 //! overwrite, `--yes` to skip a confirmation, and `--dry-run`. Former spellings are hidden aliases.
 
-mod bench;
 mod client;
 mod common;
 mod data;
 mod definition;
+mod demo;
 mod file;
 mod help;
 mod history;
-pub(crate) mod local_node;
 mod manual;
 mod recover;
 mod run;
@@ -26,25 +25,26 @@ use help::with_times;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-pub use bench::{
-    BenchAllArgs, BenchArgs, BenchCommand, BenchHttpArgs, BenchLargeArgs, BenchReadsArgs, BenchRecoveryArgs,
-    BenchWritersArgs, DemoArgs, HostArgs,
-};
 pub use client::{
-    AppAction, AppLogsArgs, AppRevertArgs, ClientArgs, ConfigAction, EventsArgs, LeaderArgs, RemoveArgs,
-    ShellArgs, TxArgs, VerifyArgs,
+    AppAction, AppLogsArgs, AppRevertArgs, ConfigAction, EventsArgs, LeaderArgs, RemoveArgs, TxArgs,
+    VerifyArgs,
 };
-pub use common::{ConfirmArgs, DatabaseArgs, RequiredDatabaseArgs};
+pub use common::{DatabaseArgs, RequiredDatabaseArgs};
 pub use data::{
     BackupArgs, BackupFormat, ChangesArgs, Db, DiffArgs, ExtractArgs, ForkArgs, ImportArgs, Inspect,
     RestoreArgs, RevertArgs,
 };
 pub use definition::{AppDefinition, AppField, FieldOwner, FieldSetting, InService, SidecarSpec, ValueKind};
+pub use demo::{DemoArgs, HostArgs};
 pub use file::AppFile;
 pub(crate) use file::read_config;
 pub use history::{ChangeKind, CommitFilterArgs, HistoryArgs, UndoArgs};
 pub use manual::ManualArgs;
+pub use quire_node_bench::BenchArgs;
+pub use quire_node_client::ClientArgs;
 pub use quire_node_engine::config::args::NodeArgs;
+pub use quire_node_shell::ShellArgs;
+pub use quire_node_terminal::confirm::ConfirmArgs;
 pub use recover::RecoverArgs;
 pub use run::{ExtensionArgs, InitArgs, InviteArgs, LibcArg, RunArgs};
 pub use service::{InstallArgs, ServiceAction, ServiceCheckArgs};

@@ -10,6 +10,7 @@ pub mod cli;
 
 pub use args::{Cli, ClientArgs};
 pub use quire_node_archive::history::point_in_time::{now, rfc3339};
+pub use quire_node_client::Client;
 pub use quire_node_server::api::PERMISSIONS;
 pub use quire_node_server::backup::dump::dump;
 pub use quire_node_util::allocator::Allocator;

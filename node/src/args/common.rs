@@ -36,11 +36,3 @@ impl RequiredDatabaseArgs {
         self.name.as_deref().or(self.db.as_deref()).unwrap_or_default()
     }
 }
-
-/// `--yes`.
-#[derive(Clone, Copy, Debug, Default, Args)]
-pub struct ConfirmArgs {
-    /// Don't ask for confirmation at a terminal.
-    #[arg(long, short)]
-    pub yes: bool,
-}

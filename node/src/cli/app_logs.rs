@@ -1,12 +1,12 @@
 //! `quire app logs`, and the output that a failed move shows.
 
-use super::client::{Client, StatusError};
-use super::time;
 use crate::args::AppLogsArgs;
 use anyhow::{Context as _, ensure};
 use quire_node_apps::output::{OutputSource, printable_line};
 use quire_node_apps::printable;
+use quire_node_client::{Client, StatusError};
 use quire_node_server::api::logs::{AppLogs, RunLog};
+use quire_node_terminal::time;
 use serde::Deserialize as _;
 use serde_json::Value;
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! `quire app`: moves or reverts an app, shows its output, or has the cluster forget it.
 
 use super::app_logs;
-use super::client::{Client, StatusError, list, print, text};
 use crate::args::AppAction;
 use quire_node_apps::printable;
+use quire_node_client::{Client, StatusError, list, print, text};
 use quire_node_util::files::uri_path;
 use std::path::Path;
 use std::process::ExitCode;

@@ -2,10 +2,6 @@
 
 use super::backup::confirm_overwrite;
 use super::cleanup::{CleanupGuard, private_directory};
-use super::client::{Client, list, text};
-use super::database::{DatabaseList, ListedDatabase};
-use super::download::BackupTarget;
-use super::{database, progress, time};
 use crate::args::{ClientArgs, RestoreArgs};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use indicatif::ProgressBar;
@@ -18,8 +14,12 @@ use quire_node_archive::history::summary::{existed, summary, wait_timeout};
 use quire_node_archive::history::view::HistoricalView;
 use quire_node_archive::store::Archive;
 use quire_node_archive::url::{archive_url, directory_of};
+use quire_node_client::database::{DatabaseList, ListedDatabase};
+use quire_node_client::download::BackupTarget;
+use quire_node_client::{Client, database, list, text};
 use quire_node_files::sqlar::{self, NOT_CONVERTED};
 use quire_node_local::paths::replicated;
+use quire_node_terminal::{progress, time};
 use quire_node_util::user_files::Privacy;
 use quire_vfs::format::PageNo;
 use serde_json::{Value, json};

@@ -1,9 +1,9 @@
 //! `quire archive-key`, which generates the key of an encrypted archive, and what other commands say about that key.
 
-use super::client::Client;
 use quire_node_apps::printable;
 use quire_node_archive::key::{ArchiveKeys, KEY_VARIABLE, abbreviate, generate};
 use quire_node_archive::url::is_encrypted;
+use quire_node_client::Client;
 use quire_node_engine::node::archived::{ArchiveStatus, ROTATE_KEY, describe_kept_key};
 use serde::Deserialize as _;
 use std::fs::File;

@@ -1,13 +1,13 @@
 //! `quire backup` writes databases to files.
 
 use super::cleanup::CleanupGuard;
-use super::client::{Client, text};
-use super::download::{BackupTarget, CHECK_DEFAULT, EmptyBackup, save};
-use super::query::{escape, tables};
-use super::{confirm, database, dump_body, time};
 use crate::args::{BackupArgs, BackupFormat, ConfirmArgs};
 use anyhow::{Context as _, bail, ensure};
+use quire_node_client::download::{BackupTarget, CHECK_DEFAULT, EmptyBackup, save};
+use quire_node_client::query::{escape, tables};
+use quire_node_client::{Client, database, dump_body, text};
 use quire_node_server::backup::MAY_MISMATCH;
+use quire_node_terminal::{confirm, time};
 use quire_node_util::name::FILES_SUFFIX;
 use quire_node_util::user_files::{Privacy, partial};
 use serde_json::json;

@@ -2,9 +2,9 @@
 //! invitation and the machine supply the rest. So neither the first node of a cluster nor a restarted node needs a
 //! flag.
 
-use crate::args::local_node::{SERVICE_DIR, user_data_dir};
 use crate::args::read_config;
 use anyhow::{Context as _, anyhow, bail};
+use quire_node_client::local_node::{SERVICE_DIR, user_data_dir};
 use quire_node_engine::config::Config;
 use quire_node_engine::config::args::NodeArgs;
 use quire_node_engine::config::invitation::Invitation;

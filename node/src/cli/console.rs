@@ -1,7 +1,7 @@
 //! `quire console`: prints the link that opens a node's console. With `local-auth`, the link contains the token.
 
-use super::client::{Client, print};
 use crate::args::ClientArgs;
+use quire_node_client::{Client, print};
 use quire_node_server::api::token::TOKEN_USER;
 use serde_json::json;
 use std::process::ExitCode;

@@ -1,9 +1,10 @@
 //! `quire db`: lists, creates and drops databases, and moves their content in and out.
 
-use super::client::{Client, print, text};
-use super::{backup, confirm, database, diff, import, revert};
+use super::{backup, diff, import, revert};
 use crate::args::Db;
 use anyhow::bail;
+use quire_node_client::{Client, database, print, text};
+use quire_node_terminal::confirm;
 use serde_json::json;
 use std::process::ExitCode;
 
@@ -37,7 +38,7 @@ pub fn run(what: &Db) -> anyhow::Result<ExitCode> {
             let path = format!("/db/drop?db={name}&id={}{condition}", entry["id"]);
             let dropped = client.post_json(&path, &json!({}));
             let dropped = dropped.map_err(|why| {
-                if *force { why } else { super::client::advise_on_conflict(why, "drop it with --force") }
+                if *force { why } else { quire_node_client::advise_on_conflict(why, "drop it with --force") }
             })?;
             print(args.json, &dropped, format_args!("Dropped {name}."));
         }

@@ -1,15 +1,15 @@
 //! `quire demo`: starts three nodes on loopback and a stock SQLite app that takes orders, kills the leader in the
 //! middle of a transaction, and verifies the replicas. Needs no root and leaves nothing behind.
 
-use super::client::{list, text};
-use super::local::{LocalCluster, LocalNode, find_extension, scaled_timeout};
-use super::pipe::print_line;
-use super::progress::style;
 use super::stock_app::StockApp;
 use super::verify;
 use crate::args::DemoArgs;
 use anyhow::{Context as _, bail, ensure};
 use indicatif::{MultiProgress, ProgressBar};
+use quire_node_client::{list, text};
+use quire_node_terminal::print_line;
+use quire_node_terminal::progress::style;
+use quire_node_testbed::local::{LocalCluster, LocalNode, find_extension, scaled_timeout};
 use rusqlite::{Connection, OpenFlags};
 use serde_json::Value;
 use std::io::Write as _;

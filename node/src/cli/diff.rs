@@ -1,14 +1,14 @@
 //! Shows the rows that differ between two points in time: `quire db diff`, one commit in `quire history`, and the
 //! previews of `quire undo` and `quire db revert`.
 
-use super::client::{Client, LOAD_TIMEOUT, StatusError, list, text};
 use super::display::{count, line};
-use super::progress::spinner;
-use super::query::{escape, tables};
-use super::{database, time};
 use crate::args::DiffArgs;
 use anyhow::{Context as _, ensure};
 use indicatif::HumanCount;
+use quire_node_client::query::{escape, tables};
+use quire_node_client::{Client, LOAD_TIMEOUT, StatusError, database, list, text};
+use quire_node_terminal::progress::spinner;
+use quire_node_terminal::time;
 use quire_node_util::escape::visible;
 use serde::Deserialize;
 use serde_json::Value;

@@ -1,9 +1,9 @@
 //! `quire events` and `quire notify`: what has happened in the cluster, and a test of its notifications.
 
-use super::client::{Client, print, text};
-use super::time;
 use crate::args::{ClientArgs, EventsArgs};
 use quire_node_apps::printable;
+use quire_node_client::{Client, print, text};
+use quire_node_terminal::time;
 use serde_json::json;
 use std::process::ExitCode;
 
@@ -15,7 +15,7 @@ pub fn list(args: &EventsArgs) -> anyhow::Result<ExitCode> {
     if args.client.json {
         println!("{response}");
     } else {
-        for event in super::client::list(&response["events"]) {
+        for event in quire_node_client::list(&response["events"]) {
             println!("{}  {}", time::local_of(&event["time"]), printable(text(&event["message"])));
         }
     }

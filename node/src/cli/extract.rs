@@ -1,10 +1,11 @@
 //! `quire db extract`: writes a file or directory of an app as of a point in time, or from a backup.
 
-use super::{configure, confirm, display, time};
+use super::{configure, display};
 use crate::args::ExtractArgs;
 use anyhow::{Context as _, bail};
 use quire_node_apps::printable;
 use quire_node_files::extract::{Extracted, Extraction};
+use quire_node_terminal::{confirm, time};
 use quire_node_util::user_files::check_self_contained;
 use std::process::ExitCode;
 

@@ -4,14 +4,14 @@
 //! by table on the client, as a node refuses a page in which the table didn't exist, for example after the table was
 //! dropped.
 
-use super::client::{Client, LOAD_TIMEOUT, list, text};
 use super::diff::{self, RowCounts};
 use super::display::{Hint, line};
-use super::{database, progress, query, time};
 use crate::args::{ChangeKind, CommitFilterArgs, HistoryArgs, UndoArgs};
 use anyhow::{Context as _, bail};
 use clap::ValueEnum as _;
 use quire_node_archive::history::point_in_time::{PointInTime, now};
+use quire_node_client::{Client, LOAD_TIMEOUT, database, list, query, text};
+use quire_node_terminal::{progress, time};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, IsTerminal as _, stdout};

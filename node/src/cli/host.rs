@@ -9,7 +9,7 @@ use rusqlite::types::ValueRef;
 use std::io::{BufRead, Write};
 use std::process::ExitCode;
 
-pub use super::connection::open;
+pub use quire_node_testbed::connection::open;
 
 /// Runs the app.
 pub fn run(args: &HostArgs) -> anyhow::Result<ExitCode> {

@@ -1,18 +1,19 @@
 //! `quire db import`: detects a file's format. A SQLite file or an SQL script becomes a database ([`restore`]);
 //! the rows of a text file, such as CSV, go into a table.
 
-use super::client::Client;
 use super::display::{count, line};
-use super::shell::import;
-use super::{confirm, database, progress, restore, shell, upload};
+use super::restore;
 use crate::args::ImportArgs;
 use anyhow::{Context as _, anyhow, bail};
 use encoding_rs::Encoding;
 use indicatif::ProgressBar;
+use quire_node_client::{Client, database, upload};
 use quire_node_server::backup::import::{
     Commas, ImportColumn, ImportOptions, Plan, encoding, looks_like_rows, separator,
 };
 use quire_node_server::backup::input::Input;
+use quire_node_shell::import;
+use quire_node_terminal::{confirm, progress};
 use quire_node_util::escape::visible;
 use quire_node_util::header::has_sqlite_header;
 use quire_node_util::keywords::quoted;
@@ -98,7 +99,7 @@ fn table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) 
     let failed = |error| anyhow!("{error}");
     let client = Client::with(&args.client)?;
     let name = &database::choose_to_load(&client, args.db.as_deref(), args.force, args.confirm)?;
-    let mut session = shell::session(&args.client, name)?;
+    let mut session = quire_node_shell::session(&args.client, name)?;
     let exists = database::databases(&client)?.iter().any(|db| db["name"] == **name);
     let existing_columns =
         if exists { import::columns(&mut session, &options.table).map_err(failed)? } else { Vec::new() };

@@ -5,14 +5,14 @@
 
 use super::archive::{ArchiveSource, check_all_restored, restore_each};
 use super::cleanup::{CleanupGuard, private_directory};
-use super::client::Client;
-use super::database::databases;
 use super::restore::{confirm_replace, report};
-use super::upload::{StableFile, load};
 use crate::args::RestoreArgs;
 use anyhow::{Context as _, ensure};
 use quire_node_archive::ArchiveError;
 use quire_node_archive::history::view::HistoricalView;
+use quire_node_client::Client;
+use quire_node_client::database::databases;
+use quire_node_client::upload::{StableFile, load};
 use quire_node_util::journal_mode::{JournalMode, set_journal};
 use quire_node_util::user_files::Privacy;
 use quire_vfs::format::PageNo;

@@ -1,12 +1,12 @@
 //! `quire invite`: prints the command with which another machine joins. The invitation is a single token that holds the
 //! cluster key and the members' addresses.
 
-use super::client::{Client, list};
 use super::configure::default_app_data_dir;
 use super::display::quoted;
-use crate::args::local_node::SERVICE_DIR;
-use crate::args::{ClientArgs, InviteArgs, local_node};
+use crate::args::{ClientArgs, InviteArgs};
 use anyhow::{Context as _, bail, ensure};
+use quire_node_client::local_node::SERVICE_DIR;
+use quire_node_client::{Client, list, local_node};
 use quire_node_engine::config::invitation::Invitation;
 use quire_node_engine::config::shared::LOCAL_AUTH;
 use quire_node_engine::node::key::{self, KEY_FILE};

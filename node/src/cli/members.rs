@@ -1,10 +1,10 @@
 //! `quire leader`, `quire remove` and `quire rotate-key`: leadership, membership and the cluster key.
 
-use super::client::{Client, print};
-use super::confirm;
-use super::removal::{confirm_removal, request_removal};
 use crate::args::{ClientArgs, LeaderArgs, RemoveArgs};
+use quire_node_client::removal::{confirm_removal, request_removal};
+use quire_node_client::{Client, print};
 use quire_node_server::health::responses::Member;
+use quire_node_terminal::confirm;
 use serde::Deserialize as _;
 use serde_json::json;
 use std::process::ExitCode;

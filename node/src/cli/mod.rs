@@ -5,26 +5,18 @@ mod apps;
 mod archive;
 mod archive_key;
 pub(crate) mod backup;
-pub(crate) mod bench;
 mod changes;
 mod cleanup;
-pub mod client;
 pub(crate) mod configure;
-mod confirm;
-mod connection;
 mod console;
-mod database;
 pub(crate) mod db;
 mod definition;
 pub(crate) mod demo;
 mod diff;
 mod display;
-mod download;
-mod dump_body;
 mod events;
 pub(crate) mod extension;
 mod extract;
-mod failover;
 mod history;
 pub mod host;
 mod import;
@@ -33,40 +25,35 @@ mod init;
 pub(crate) mod inspect;
 mod into;
 pub(crate) mod invite;
-pub mod local;
 mod log;
 mod manual;
 pub(crate) mod members;
 pub(crate) mod node;
 pub(crate) mod passwd;
-mod password;
-mod pipe;
 mod process_1;
-mod progress;
-mod query;
 mod ready;
 pub(crate) mod recover;
 mod released;
-mod removal;
 pub(crate) mod restore;
 mod revert;
 pub(crate) mod run;
 mod service;
 mod settings;
-pub(crate) mod shell;
 mod shell_setup;
 pub(crate) mod status;
 pub(crate) mod stock_app;
 mod temp_dir;
-mod time;
-mod token;
 pub(crate) mod tx;
 mod undo;
-mod upload;
 pub mod verify;
 
+pub use quire_node_testbed::local;
+
 use crate::args::{ChangesArgs, Cli, CliCommand};
-use pipe::{end_on_broken_pipe, handle_broken_pipe};
+use quire_node_client::database;
+use quire_node_client::failover::Failover;
+use quire_node_terminal::pipe::{end_on_broken_pipe, handle_broken_pipe};
+use quire_node_terminal::time;
 use quire_node_util::escape::visible;
 use quire_node_util::files::directory_from_env;
 use std::process::ExitCode;
@@ -83,7 +70,7 @@ fn resolve_changes(mut args: ChangesArgs) -> anyhow::Result<ChangesArgs> {
     if let Some(to) = args.to.as_mut().filter(|to| !to.contains("://")) {
         *to = time::resolve("--to", to)?;
     }
-    let mut nodes = failover::Failover::new(&args.client)?;
+    let mut nodes = Failover::new(&args.client)?;
     args.name =
         nodes.on_any(|client| database::choose(client, args.database.given(), database::Intent::Read))?;
     let tables = |client: &_| database::tables(client, &args.name, &args.tables, args.from.as_deref());
@@ -165,11 +152,11 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         CliCommand::Completions { shell } => shell_setup::completions(shell),
         CliCommand::Man { dir } => shell_setup::man_pages(&dir),
         CliCommand::Manual(args) => manual::run(&args),
-        CliCommand::Shell(args) => shell::run(&args),
+        CliCommand::Shell(args) => quire_node_shell::run(&args),
         CliCommand::Backup(args) => backup::run(&args),
         CliCommand::Restore(args) => restore::run(&args),
         CliCommand::Inspect(what) => inspect::run(&what),
-        CliCommand::Bench(args) => handle_broken_pipe(bench::run(&args)),
+        CliCommand::Bench(args) => handle_broken_pipe(quire_node_bench::run(&args)),
         CliCommand::Remove(args) => members::remove(&args),
         CliCommand::RotateKey(args) => members::rotate_key(&args),
         CliCommand::Leader(args) => members::leader(&args),

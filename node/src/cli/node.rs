@@ -1,8 +1,8 @@
 //! `quire node`: runs a node until a signal or a fatal error ends it.
 
 use super::configure::{configure, save_address};
-use crate::args::local_node;
 use nix::sys::signal::Signal;
+use quire_node_client::local_node;
 use quire_node_core::lifecycle::Lifecycle;
 use quire_node_engine::config::Config;
 use quire_node_engine::config::args::NodeArgs;

@@ -1,7 +1,7 @@
 //! `quire passwd`: hashes a password for the `--auth` file.
 
-use super::password;
 use quire_node_server::api::auth;
+use quire_node_terminal::password;
 use std::process::ExitCode;
 
 /// Reads a password, and prints its hash.

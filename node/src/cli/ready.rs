@@ -1,9 +1,9 @@
 //! `quire ready`: the probe `/readyz?app` as a command, for the health check of an image without an HTTP client.
 
-use super::client::{Client, error_message};
 use crate::args::ClientArgs;
 use anyhow::bail;
 use quire_node_apps::printable;
+use quire_node_client::{Client, error_message};
 use serde_json::json;
 use std::process::ExitCode;
 use std::time::Duration;

@@ -1,11 +1,11 @@
 //! `quire recover`: makes a stopped survivor the only voter of its cluster.
 
-use super::confirm;
 use crate::args::{ConfirmArgs, RecoverArgs};
 use anyhow::Context as _;
 use nix::unistd::{setgid, setgroups, setuid};
 use quire_node_engine::node::access::{Access, AccessError};
 use quire_node_server::recover::Survivor;
+use quire_node_terminal::confirm;
 use quire_raft::DUMMY_LEADER;
 use quire_raft::recover::RecoveryPlan;
 use serde_json::{Value, json};

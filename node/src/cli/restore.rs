@@ -1,10 +1,10 @@
 //! `quire restore` loads backups into databases.
 
-use super::client::{Client, text};
-use super::upload::{StableFile, load};
-use super::{confirm, database};
 use crate::args::{ConfirmArgs, RestoreArgs};
 use anyhow::{Context as _, bail, ensure};
+use quire_node_client::upload::{StableFile, load};
+use quire_node_client::{Client, database, text};
+use quire_node_terminal::confirm;
 use quire_node_util::files::{is_absent, may_exist};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};

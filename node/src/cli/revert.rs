@@ -2,17 +2,17 @@
 //! archive. A fork of the present needs none.
 
 use super::cleanup::{CleanupGuard, private_directory};
-use super::client::{Client, LOAD_TIMEOUT, StatusError, list, text};
 use super::diff::{self, PREVIEW_ROWS};
 use super::display::{Hint, count, line};
-use super::download::{BackupTarget, download};
-use super::progress::spinner;
-use super::query::{escape, tables};
 use super::undo::explain_refusal;
-use super::upload::{StableFile, load};
-use super::{confirm, database, time};
 use crate::args::{AppRevertArgs, ForkArgs, RevertArgs};
 use anyhow::ensure;
+use quire_node_client::download::{BackupTarget, download};
+use quire_node_client::query::{escape, tables};
+use quire_node_client::upload::{StableFile, load};
+use quire_node_client::{Client, LOAD_TIMEOUT, StatusError, database, list, text};
+use quire_node_terminal::progress::spinner;
+use quire_node_terminal::{confirm, time};
 use quire_node_util::name::FILES_SUFFIX;
 use serde_json::{Value, json};
 use std::process::ExitCode;
@@ -63,7 +63,7 @@ pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
             heading(&changes),
             diff::describe(&changes)
         );
-        super::client::print(args.client.json, &changes, preview);
+        quire_node_client::print(args.client.json, &changes, preview);
         return Ok(ExitCode::SUCCESS);
     }
     if confirm::is_needed(args.confirm) {
@@ -129,7 +129,7 @@ pub(super) fn revert_app(args: &AppRevertArgs) -> anyhow::Result<()> {
             preview.extend(changes.map(|changes| format!("{}:\n{changes}", line(name))));
         }
         if args.dry_run {
-            super::client::print(
+            quire_node_client::print(
                 args.client.json,
                 &plan,
                 format_args!("{preview}Dry run: nothing was changed."),
@@ -142,7 +142,7 @@ pub(super) fn revert_app(args: &AppRevertArgs) -> anyhow::Result<()> {
     let undo = Hint::for_app("revert", &args.app, &args.client).with("--at", [done["undo"].to_string()]);
     let message =
         format_args!("Reverted {app} to {}; its `quire run` starts it again.\nTo undo: {undo}", state(&done));
-    super::client::print(args.client.json, &done, message);
+    quire_node_client::print(args.client.json, &done, message);
     Ok(())
 }
 
@@ -186,7 +186,7 @@ pub(super) fn fork(args: &ForkArgs) -> anyhow::Result<ExitCode> {
         }
         None => (copy(&client, name, new)?, String::new()),
     };
-    super::client::print(args.client.json, &done, format_args!("Created {new} from {name}{when}."));
+    quire_node_client::print(args.client.json, &done, format_args!("Created {new} from {name}{when}."));
     Ok(ExitCode::SUCCESS)
 }
 

@@ -1,9 +1,9 @@
 //! `quire config`: shows and changes the cluster's settings.
 
 use super::archive_key;
-use super::client::{Client, list, text};
 use crate::args::ConfigAction;
 use quire_node_archive::url::archive_url;
+use quire_node_client::{Client, list, text};
 use quire_node_engine::config::shared::{ZERO_RETENTION, check_key, describe_default};
 use quire_node_util::escape::visible;
 use serde_json::{Value, json};
@@ -24,7 +24,7 @@ pub fn run(args: &ConfigAction) -> anyhow::Result<ExitCode> {
             if key == "archive-keep-days" && value.parse() == Ok(0) {
                 eprintln!("quire: warning: {ZERO_RETENTION}");
             }
-            super::confirm::ask_if_destructive(*confirm, || {
+            quire_node_terminal::confirm::ask_if_destructive(*confirm, || {
                 (key == "archive-keep-days")
                     .then(|| format!("This deletes the archive's history older than {value} days."))
             })?;

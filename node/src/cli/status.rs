@@ -3,12 +3,12 @@
 mod apps;
 mod jobs;
 
-use super::client::{Client, error_message};
 use super::ready::READY_TIMEOUT;
 use super::released;
 use crate::args::ClientArgs;
 use anyhow::Context as _;
 use quire_node_apps::printable;
+use quire_node_client::{Client, error_message};
 use quire_node_engine::cluster::report::MemberReport;
 use quire_node_engine::node::archived::ArchiveStatus;
 use quire_node_engine::runtime::clock;

@@ -1,8 +1,8 @@
 //! `quire tx`: finds the outcome of a transaction whose COMMIT got no response.
 
-use super::client::{Client, list, text};
 use crate::args::TxArgs;
 use anyhow::bail;
+use quire_node_client::{Client, list, text};
 use quire_vfs::format::transaction::TxnId;
 use std::process::ExitCode;
 

@@ -1,12 +1,12 @@
 //! `quire undo`: reverses one commit in a new transaction, after a preview.
 
-use super::client::{Client, LOAD_TIMEOUT, StatusError, list, print, text};
 use super::diff::{self, PREVIEW_ROWS};
 use super::display::{Hint, count, line};
-use super::progress::spinner;
-use super::{confirm, database, time};
 use crate::args::UndoArgs;
 use anyhow::{anyhow, ensure};
+use quire_node_client::{Client, LOAD_TIMEOUT, StatusError, database, list, print, text};
+use quire_node_terminal::progress::spinner;
+use quire_node_terminal::{confirm, time};
 use serde_json::Value;
 use std::process::ExitCode;
 

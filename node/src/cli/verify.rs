@@ -1,10 +1,10 @@
 //! `quire verify`: requests every node's checksums at one entry of the log, and compares them.
 
 use super::archive::ArchiveFaults;
-use super::client::{Client, list, text};
 use super::released;
 use crate::args::VerifyArgs;
 use anyhow::{Context as _, bail};
+use quire_node_client::{Client, list, text};
 use quire_node_server::health::responses::{Member, MemberList, label_of};
 use serde::{Deserialize as _, Serialize};
 use serde_json::{Value, json};

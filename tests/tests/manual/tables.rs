@@ -76,13 +76,13 @@ fn the_tables_of_settings_are_complete() {
 #[test]
 fn the_table_of_exit_statuses_is_complete() {
     let mut actual = Vec::new();
-    for entry in package_file("../node/src/cli").read_dir().unwrap() {
-        let path = entry.unwrap().path();
+    let modules = package_file("../node/src/cli").read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let in_crates =
+        ["bench", "shell", "terminal/src/pipe.rs"].map(|it| package_file("../node/crates").join(it));
+    for path in modules.chain(in_crates) {
         let module = path.file_stem().unwrap().display().to_string();
-        let file = if path.is_dir() { path.join("mod.rs") } else { path };
-        if !file.is_file() {
-            continue;
-        }
+        let files = [path.join("mod.rs"), path.join("src/lib.rs"), path];
+        let Some(file) = files.iter().find(|file| file.is_file()) else { continue };
         for line in std::fs::read_to_string(file).unwrap().lines() {
             if let Some((_, status)) =
                 line.split_once("const EXIT_").and_then(|it| it.1.split_once(": u8 = "))

@@ -3,9 +3,9 @@
 //! clap knows a flag's name, variable and syntax. [`TRAITS`] adds what the file, the units and the invitation must know. A flag
 //! without a row there is plain text that all machines share; a test demands a row for each path, address and secret.
 
-use crate::args::local_node::SERVICE_DIR;
 use crate::args::{Cli, InstallArgs, NodeArgs, RunArgs};
 use clap::{Arg, Args, Command, CommandFactory as _};
+use quire_node_client::local_node::SERVICE_DIR;
 use quire_node_run::RunConfig;
 use std::sync::LazyLock;
 

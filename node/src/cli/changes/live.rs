@@ -8,8 +8,8 @@
 use super::lines::{LineHead, LineSink, Lines};
 use super::nodes::{FeedNodes, FollowError, check_exact, check_response};
 use super::position::Position;
-use crate::cli::query::escape;
 use anyhow::{Context as _, bail};
+use quire_node_client::query::escape;
 use std::io::{Read, Seek as _, Write as _};
 use std::time::{Duration, Instant};
 use tempfile::SpooledTempFile;

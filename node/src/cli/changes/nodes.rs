@@ -4,8 +4,8 @@
 //! the first node, so that it never sends a password for HTTPS in the clear.
 
 use crate::args::ClientArgs;
-use crate::cli::client::{Client, describe_error, error_message};
-use crate::cli::failover::Failover;
+use quire_node_client::failover::Failover;
+use quire_node_client::{Client, describe_error, error_message};
 use quire_node_server::health::readiness::lacks_leader;
 use quire_node_util::escape::visible;
 use serde_json::Value;

@@ -6,10 +6,10 @@
 use super::lines::{LineHead, LineSink};
 use super::nodes::{FeedNodes, FollowError, check_response};
 use crate::args::ChangesArgs;
-use crate::cli::client::Client;
 use anyhow::Context as _;
 use bytes::Bytes;
 use quire_node_archive::history::point_in_time;
+use quire_node_client::Client;
 use quire_node_rowdiff::schema::tables;
 use quire_node_rowdiff::{self as rowdiff, Comparison, Pages, Pair, Parents, ScanControl, Side, Table};
 use quire_node_server::feed::event;

@@ -11,8 +11,8 @@
 use super::batch::{Payload, PendingLines};
 use super::lines::LineHead;
 use super::position::Position;
-use crate::cli::client::describe_error;
 use anyhow::{Context as _, ensure};
+use quire_node_client::describe_error;
 use quire_node_server::webhook::{PostError, WebhookClient};
 use quire_node_util::text::hex;
 use ring::hmac;

@@ -10,17 +10,17 @@ use super::{
     ARCHIVE_DROP_IN, NODE_UNIT, NODE_USER, START_DROP_IN, UNIT_DIR, app_units, check_not_foreign, is_foreign,
     mounts, new_settings, readers, sidecars, syntax, unit_name, variables,
 };
-use crate::args::local_node::SERVICE_DIR;
 use crate::args::{AppField, ServiceCheckArgs, ValueKind};
 use crate::cli::display::quoted;
-use crate::cli::pipe::print_line;
 use anyhow::{Context as _, ensure};
 use nix::unistd::{Group, User, getgrouplist, setgid, setgroups, setuid};
 use quire_node_archive::key::{ArchiveKeys, KEY_VARIABLE};
 use quire_node_archive::url::{directory_of, is_encrypted};
+use quire_node_client::local_node::SERVICE_DIR;
 use quire_node_engine::config::args::parse_listen_addr;
 use quire_node_run::RunConfig;
 use quire_node_run::preflight::{self, Mistakes, PortCheck};
+use quire_node_terminal::print_line;
 use quire_node_util::files::exists;
 use std::ffi::CString;
 use std::os::unix::fs::MetadataExt as _;

@@ -6,8 +6,8 @@
 use super::UNIT_DIR;
 use super::syntax::{exec_word, path_word};
 use super::systemd::execute;
-use crate::args::local_node::SERVICE_DIR;
 use anyhow::{Context as _, ensure};
+use quire_node_client::local_node::SERVICE_DIR;
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 

@@ -5,8 +5,8 @@ use super::systemd::{execute, is_active, systemctl};
 use super::unit::{self, UnitTemplate};
 use super::{UNIT_DIR, is_foreign, read, set_unit, unit_name};
 use crate::args::SidecarSpec;
-use crate::cli::pipe::print_line;
 use anyhow::Context as _;
+use quire_node_terminal::print_line;
 use std::path::Path;
 
 /// The units of a worker or a job.

@@ -2,10 +2,10 @@
 //! may need credentials.
 
 use super::NODE_UNIT;
-use crate::args::local_node::SERVICE_DIR;
 use anyhow::{Context as _, anyhow, ensure};
 use quire_node_apps::{AppStartup, printable};
 use quire_node_archive::store::witness::REMEDY;
+use quire_node_client::local_node::SERVICE_DIR;
 use quire_node_core::witness::WitnessStatus;
 use quire_node_engine::runtime::clock::unix_millis;
 use std::net::TcpStream;

@@ -3,7 +3,7 @@
 use super::mounts;
 use super::plan::SETTINGS_FILE;
 use super::syntax::{AFTER_APP, MARK, exec_word, path_word};
-use crate::args::local_node::SERVICE_DIR;
+use quire_node_client::local_node::SERVICE_DIR;
 use quire_node_run::RunConfig;
 use quire_node_run::system::env_file::VARIABLE as ENV_FILES_VARIABLE;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,7 @@
 //! Users, permissions and HTTPS.
 
 use nix::sys::signal::Signal;
-use quire_node::ClientArgs;
-use quire_node::cli::client::Client;
+use quire_node::{Client, ClientArgs};
 use quire_tests::admin::quire_json;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::http::request;

@@ -2,8 +2,7 @@
 //! fails over with HTTPS. `quire bench` handles certificates and passwords the same way.
 
 use super::{command, shell};
-use quire_node::ClientArgs;
-use quire_node::cli::client::Client;
+use quire_node::{Client, ClientArgs};
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::programs;
 use serde_json::{Value, json};
