@@ -27,7 +27,9 @@ const FORMAT_OPTIONS = [
     name: 'encoding',
     label: 'Encoding',
     choices: [
-      ['', 'UTF-8 or UTF-16'],
+      ['', 'UTF-8, or by byte-order mark'],
+      ['utf-8', 'UTF-8'],
+      ['utf-16le', 'UTF-16LE'],
       ['windows-1252', 'Western Europe (Windows-1252)'],
       ['windows-1250', 'Central Europe (Windows-1250)'],
       ['windows-1251', 'Cyrillic (Windows-1251)'],

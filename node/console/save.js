@@ -27,7 +27,7 @@ function csvField(value) {
   const text = plain(value);
   if (value instanceof Uint8Array) return text;
   // Also what would read as a BLOB, and what has a meaning at the beginning of a file.
-  const mustBeQuoted = text === '' || /[,"\n\r]|x'|^[ \ufeff]|^sep=| $/i.test(text);
+  const mustBeQuoted = text === '' || /[,"\n\r\0]|x'|^[ \ufeff]|^sep=| $/i.test(text);
   return mustBeQuoted ? `"${text.replaceAll('"', '""')}"` : text;
 }
 

@@ -266,7 +266,7 @@ pub struct ImportArgs {
     /// Numbers have commas between thousands, such as 1,234.50 [default: detected].
     #[arg(long, conflicts_with = "decimal_comma", help_heading = "Rows of a text file")]
     pub thousands_comma: bool,
-    /// The encoding, such as windows-1252 [default: UTF-8, or UTF-16]. Also applies to an SQL script.
+    /// The encoding, such as windows-1252 [default: UTF-8, or UTF-16 with a byte-order mark]. Also applies to an SQL script.
     #[arg(long, value_name = "NAME", help_heading = "Rows of a text file")]
     pub encoding: Option<String>,
     #[command(flatten)]

@@ -63,7 +63,7 @@ fn utf_16(text: &str, order: fn(u16) -> [u8; 2]) -> Vec<u8> {
 }
 
 #[test]
-fn csv_dialects_and_encodings_are_detected() {
+fn csv_is_read_in_each_dialect_and_encoding() {
     let importer = Importer::start(1);
     let plain = "id;name;city\n007;Müller, Eva;Köln\n8;\"say \"\"hi\"\"\nto; all\";\n";
     let expected = json!([["007", "Müller, Eva", "Köln"], ["8", "say \"hi\"\nto; all", null]]);
@@ -88,7 +88,7 @@ fn csv_dialects_and_encodings_are_detected() {
         ),
         ("utf16le.txt", utf_16(&format!("\u{feff}{plain}"), u16::to_le_bytes), &[]),
         ("utf16be.csv", utf_16(&format!("\u{feff}{plain}"), u16::to_be_bytes), &[]),
-        ("unmarked.csv", utf_16(plain, u16::to_le_bytes), &[]),
+        ("unmarked.csv", utf_16(plain, u16::to_le_bytes), &["--encoding", "utf-16le"]),
         ("windows.csv", windows.clone(), latin),
         ("packed.csv.gz", gzip.finish().unwrap(), &[]),
         ("title.csv", format!("People of 2024\n\n{plain}").into(), &["--skip", "1"]),
@@ -111,6 +111,16 @@ fn csv_dialects_and_encodings_are_detected() {
         printed.contains("line 2: this is not valid UTF-8") && printed.contains("--encoding"),
         "{printed}"
     );
+    // All of these are valid UTF-8 too.
+    for text in ["a,b\n1,2\n", "\"a\",\"b\"\r\n", "Имя\nИван\n"] {
+        for order in [u16::to_le_bytes, u16::to_be_bytes] {
+            let printed = importer.fails("wide.csv", &utf_16(text, order), &[]);
+            assert!(printed.contains("NUL") && printed.contains("--encoding utf-16le"), "{printed}");
+        }
+    }
+    importer.import("nul.csv", b"a,b\n1,\"x\0\"\n", &[]);
+    importer.import("nul.csv", b"a,b\n2,y\0\n", &["--encoding", "utf-8"]);
+    assert_eq!(importer.rows("SELECT hex(b) FROM nul"), json!([["7800"], ["7900"]]));
 }
 
 #[test]

@@ -23,8 +23,8 @@ pub enum LoadError {
         free: u64,
     },
     /// The content is neither a database nor a script. The text is a hint that is appended to the message.
-    #[error("this is neither a SQLite database nor an SQL script{0}")]
-    Foreign(&'static str),
+    #[error("this is neither a SQLite database nor an SQL script; {0}")]
+    Foreign(String),
     /// The database file or the gzip stream is not valid.
     #[error("the file is {0}")]
     Corrupt(String),

@@ -4,6 +4,7 @@
 
 use quire_node_server::backup::script::MAX_STATEMENT;
 use quire_node_server::sql::splitter::Splitter;
+use quire_node_util::text::{CONVERT_HINT, NUL_HINT};
 use std::io::{self, BufRead, ErrorKind, Read};
 
 /// Standard input, an argument, or a file of `.read`.
@@ -129,8 +130,11 @@ pub(super) fn read_line(input: &mut dyn BufRead) -> io::Result<Option<String>> {
     if line.last() == Some(&b'\r') {
         line.pop();
     }
-    let text = String::from_utf8(line);
-    text.map(Some).map_err(|_| io::Error::new(ErrorKind::InvalidData, "this is not valid UTF-8"))
+    let invalid = |why| io::Error::new(ErrorKind::InvalidData, why);
+    if line.contains(&0) {
+        return Err(invalid(format!("there is a NUL character; {NUL_HINT}")));
+    }
+    String::from_utf8(line).map(Some).map_err(|_| invalid(format!("this is not valid UTF-8; {CONVERT_HINT}")))
 }
 
 #[cfg(test)]
@@ -197,5 +201,6 @@ mod tests {
         );
         let mut bad: &[u8] = b"\xff\n";
         assert_eq!(read_line(&mut bad).unwrap_err().kind(), ErrorKind::InvalidData);
+        assert!(read_line(&mut &b"S\0;\0\n\0"[..]).unwrap_err().to_string().contains("UTF-16"));
     }
 }

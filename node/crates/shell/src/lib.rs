@@ -53,6 +53,7 @@ use quire_node_client::failover::Failover;
 use quire_node_server::sql::MAX_BODY;
 use quire_node_terminal::pipe::EXIT_BROKEN_PIPE;
 use quire_node_terminal::{password, time};
+use quire_node_util::text::Utf8;
 use rustyline::error::ReadlineError;
 use session::{LEVELS, ShellSession};
 use statement::{StatementKind, connection_scoped, fails_in_sqlite3, kind};
@@ -122,7 +123,7 @@ pub fn run(args: &ShellArgs) -> anyhow::Result<ExitCode> {
         let flow = at_prompt(&shell)?;
         return Ok(ExitCode::from(shell.borrow_mut().close(flow)));
     } else if sql.is_empty() {
-        shell.inputs.push(Box::new(BufReader::new(stdin())));
+        shell.inputs.push(Box::new(BufReader::new(Utf8::new(stdin()))));
         let flow = shell.run_input(Some(""));
         // Without input, the shell would run nothing and succeed.
         if let Some(word) = keyword.filter(|_| !shell.has_run) {

@@ -238,7 +238,7 @@ fn csv(text: &str, null: &str) -> String {
         || blob_literal(text).is_some()
         || text.starts_with('\u{feff}')
         || text.get(..4).is_some_and(|begin| begin.eq_ignore_ascii_case("sep="))
-        || text.contains([',', '"', '\n', '\r'])
+        || text.contains([',', '"', '\n', '\r', '\0'])
         || text.starts_with(' ')
         || text.ends_with(' ');
     if needs_quotes { format!("\"{}\"", text.replace('"', "\"\"")) } else { text.to_owned() }

@@ -4,8 +4,6 @@
 use quire_node_server::sql::guard::{is_on, is_setting_pragma};
 use quire_node_server::sql::words::{Word, words};
 
-/// The byte-order mark that a file may begin with.
-const BOM: char = '\u{feff}';
 pub(super) const FOREIGN_KEYS: &str = "foreign_keys";
 /// The only setting that changes which rows a query finds.
 pub(super) const CASE_SENSITIVE_LIKE: &str = "case_sensitive_like";
@@ -44,7 +42,7 @@ impl StatementKind {
 
 /// What a statement does, by its first words.
 pub(super) fn kind(sql: &str) -> StatementKind {
-    let mut words = words(sql.trim_start_matches(BOM));
+    let mut words = words(sql);
     let Some(first) = words.next() else { return StatementKind::Empty };
     let mut has = |keywords: &[&str]| words.any(|word| is_any(word, keywords));
     match first {
@@ -65,7 +63,7 @@ pub(super) fn kind(sql: &str) -> StatementKind {
 
 /// The first word of a `BEGIN`, `COMMIT` or `ROLLBACK` that SQLite's syntax doesn't allow. SQLite never sees these statements.
 pub(super) fn unexpected_word(sql: &str) -> Option<String> {
-    let mut rest = words(sql.trim_start_matches(BOM)).skip(1).peekable();
+    let mut rest = words(sql).skip(1).peekable();
     if kind(sql) == StatementKind::Begin {
         rest.next_if(|word| is_any(*word, &["deferred", "immediate", "exclusive"]));
     }
@@ -110,7 +108,7 @@ impl TemporaryObject {
 }
 
 pub(super) fn begins_with(sql: &str, keywords: &[&str]) -> bool {
-    words(sql.trim_start_matches(BOM)).next().is_some_and(|word| is_any(word, keywords))
+    words(sql).next().is_some_and(|word| is_any(word, keywords))
 }
 
 /// Whether a write is an `INSERT`, `UPDATE` or `DELETE`, rather than a pragma or the like.
@@ -168,7 +166,7 @@ impl Assignment {
 
 /// What a statement assigns, if it is a pragma. The argument of one that only reports, such as `table_info`, is no value.
 pub(super) fn pragma_assignment(sql: &str) -> Option<Assignment> {
-    let words: Vec<Word<'_>> = words(sql.trim_start_matches(BOM)).take(9).collect();
+    let words: Vec<Word<'_>> = words(sql).take(9).collect();
     let at = words.iter().position(|word| matches!(word, Word::Symbol(b'=' | b'(')))?;
     let name = words.get(at.checked_sub(1)?).filter(|_| words[0].is("pragma"))?.name().to_ascii_lowercase();
     let mut values = words[at + 1..].iter().filter(|word| !matches!(word, Word::Symbol(b'+' | b')')));
@@ -185,7 +183,7 @@ pub(super) fn write_setting(sql: &str) -> Option<(&'static str, bool)> {
 
 /// The temporary object that a statement creates, if any.
 pub(super) fn temporary_object(sql: &str) -> Option<TemporaryObject> {
-    let mut words = words(sql.trim_start_matches(BOM)).peekable();
+    let mut words = words(sql).peekable();
     let mut skip = |keywords: &[&str]| words.next_if(|word| is_any(*word, keywords));
     skip(&["create"])?;
     let mut is_temporary = skip(&["temp", "temporary"]).is_some();
@@ -214,7 +212,7 @@ pub(super) fn may_refer_to(sql: &str, name: &str) -> bool {
     let key = |name: &str| name.split(['"', '\'', '`']).next().unwrap_or_default().to_ascii_lowercase();
     let (name, is_pragma) = (key(name), begins_with(sql, &["pragma"]));
     let (mut before, mut has_from) = ([Word::Symbol(b';'); 2], false);
-    words(sql.trim_start_matches(BOM)).any(|word| {
+    words(sql).any(|word| {
         let [schema, previous] = before;
         before = [previous, word];
         has_from |= previous.is("from");

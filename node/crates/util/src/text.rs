@@ -1,26 +1,26 @@
-//! Reads text as UTF-8, as SQLite expects. Windows' tools begin a file with a byte-order mark, and PowerShell's `>`
-//! writes UTF-16. This module strips a byte-order mark, and converts UTF-16 with such a mark, or any encoding that the
-//! caller names. Everything else stays unchanged, as in SQLite's shell.
+//! Reads text as UTF-8, as SQLite expects. No encoding is guessed: a byte-order mark decides, as Windows' tools write
+//! one. Without it, a text is in the encoding that the user names, or else UTF-8.
 //!
 //! Every small file that a user supplies is read by [`read`] or [`read_bytes`]: secrets, invitations, certificates, users
-//! and the configuration.
+//! and the configuration. Large ones stream through [`Utf8`].
 
-use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
-/// The byte-order mark of UTF-8.
-const UTF8_BOM: [u8; 3] = [0xef, 0xbb, 0xbf];
+/// The way out for a text that isn't UTF-8.
+pub const CONVERT_HINT: &str = "convert the file, such as by `iconv -f WINDOWS-1252 -t UTF-8`";
+/// The way out for a text with NUL characters. UTF-16 has them, and is often valid UTF-8 otherwise.
+pub const NUL_HINT: &str =
+    "if the file is UTF-16 without a byte-order mark, convert it, such as by `iconv -f UTF-16LE -t UTF-8`";
+
+/// The length of the longest byte-order mark.
+const MAX_BOM_BYTES: u64 = 3;
 /// The limit for a file that is read at once. The largest of those, bundles of CA certificates, have about 200 KiB.
 const MAX_FILE_BYTES: u64 = 16 << 20;
 /// Bytes decoded at once.
 const CHUNK_BYTES: usize = 16 << 10;
-
-/// Whether a text begins with the byte-order mark of UTF-16.
-pub fn is_utf_16(head: &[u8]) -> bool {
-    head.starts_with(&[0xff, 0xfe]) || head.starts_with(&[0xfe, 0xff])
-}
 
 /// Formats bytes as hexadecimal digits.
 pub fn hex(bytes: &[u8]) -> String {
@@ -31,16 +31,6 @@ pub fn hex(bytes: &[u8]) -> String {
         text.push(char::from(DIGITS[usize::from(byte & 15)]));
     }
     text
-}
-
-/// Detects UTF-16 without a byte-order mark, which has a zero byte beside each ASCII character. Else returns UTF-8.
-pub fn detect_encoding(head: &[u8]) -> &'static Encoding {
-    let zeros = |at| head.iter().skip(at).step_by(2).filter(|byte| **byte == 0).count();
-    match (zeros(0), zeros(1)) {
-        (0, odd) if odd > 0 && 3 * odd >= head.len() => UTF_16LE,
-        (even, 0) if even > 0 && 3 * even >= head.len() => UTF_16BE,
-        _ => UTF_8,
-    }
 }
 
 /// Removes surrounding whitespace and quotes, which Windows' `echo` and Docker's `--env-file` keep.
@@ -91,27 +81,29 @@ pub fn without_value(message: &str) -> String {
     }
 }
 
-/// Reads a small file that may be text, and converts it to UTF-8. Other bytes stay unchanged.
+/// Reads a small file that may be binary. It is converted to UTF-8 if it has a byte-order mark.
 pub fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
     let (mut raw, mut bytes) = (Vec::new(), Vec::new());
     if File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut raw)? as u64 > MAX_FILE_BYTES {
         let why = format!("it is larger than {} MiB; check the path", MAX_FILE_BYTES >> 20);
         return Err(io::Error::new(ErrorKind::FileTooLarge, why));
     }
-    Utf8::of(&raw[..], detect_encoding(&raw)).read_to_end(&mut bytes)?;
+    Utf8::new(&raw[..]).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
 /// Reads a small text file. All its lines end in `\n`.
 pub fn read(path: &Path) -> io::Result<String> {
-    let text = String::from_utf8(read_bytes(path)?).map_err(|error| {
-        let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
-        io::Error::new(
-            ErrorKind::InvalidData,
-            format!("line {line} is not valid UTF-8; save the file in that encoding"),
-        )
-    })?;
+    let bytes = read_bytes(path)?;
+    let refuse = |at: usize, why: String| {
+        let line = 1 + bytes[..at].iter().filter(|byte| **byte == b'\n').count();
+        io::Error::new(ErrorKind::InvalidData, format!("line {line} {why}"))
+    };
+    if let Some(at) = bytes.iter().position(|byte| *byte == 0) {
+        return Err(refuse(at, format!("has a NUL character; {NUL_HINT}")));
+    }
+    let text = str::from_utf8(&bytes)
+        .map_err(|error| refuse(error.valid_up_to(), format!("is not valid UTF-8; {CONVERT_HINT}")))?;
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
@@ -124,7 +116,8 @@ enum DecodeState {
     Ended,
 }
 
-/// Reads a text as UTF-8.
+/// Converts a text to UTF-8 as it is read, and removes its byte-order mark. UTF-8 passes unchecked: its parser refuses
+/// invalid bytes and NULs, as it knows the line, and where a dump or an export may have them.
 pub struct Utf8<R> {
     inner: R,
     encoding: &'static Encoding,
@@ -149,14 +142,14 @@ impl<R: Read> Utf8<R> {
 
     fn begin(&mut self) -> io::Result<()> {
         let mut head = Vec::new();
-        self.inner.by_ref().take(UTF8_BOM.len() as u64).read_to_end(&mut head)?;
-        if is_utf_16(&head) || (self.encoding != UTF_8 && !head.starts_with(&UTF8_BOM)) {
-            self.state = DecodeState::Decoded(self.encoding.new_decoder());
-            self.raw = head;
+        self.inner.by_ref().take(MAX_BOM_BYTES).read_to_end(&mut head)?;
+        let (encoding, bom_bytes) = Encoding::for_bom(&head).unwrap_or((self.encoding, 0));
+        head.drain(..bom_bytes);
+        if encoding == UTF_8 {
+            (self.state, self.ready) = (DecodeState::Plain, head);
         } else {
-            self.state = DecodeState::Plain;
-            self.at = if head.starts_with(&UTF8_BOM) { UTF8_BOM.len() } else { 0 };
-            self.ready = head;
+            (self.state, self.raw) =
+                (DecodeState::Decoded(encoding.new_decoder_without_bom_handling()), head);
         }
         Ok(())
     }
@@ -232,13 +225,19 @@ mod tests {
         let (path, text) = (dir.path().join("file"), "a = 1\r\nb = \"\u{e9}\"\r");
         let utf_16 =
             |text: &str, order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect::<Vec<_>>();
-        for text in [text.to_owned(), format!("\u{feff}{text}")] {
-            for bytes in
-                [text.clone().into_bytes(), utf_16(&text, u16::to_le_bytes), utf_16(&text, u16::to_be_bytes)]
-            {
-                std::fs::write(&path, &bytes).unwrap();
-                assert_eq!(read(&path).unwrap(), "a = 1\nb = \"\u{e9}\"\n", "{bytes:?}");
-            }
+        let marked = format!("\u{feff}{text}");
+        let orders = [u16::to_le_bytes, u16::to_be_bytes];
+        let utf_8 = [text.into(), marked.clone().into_bytes()];
+        for bytes in utf_8.into_iter().chain(orders.map(|order| utf_16(&marked, order))) {
+            std::fs::write(&path, &bytes).unwrap();
+            assert_eq!(read(&path).unwrap(), "a = 1\nb = \"\u{e9}\"\n", "{bytes:?}");
+        }
+        for order in orders {
+            std::fs::write(&path, utf_16("a = 1", order)).unwrap();
+            assert_eq!(
+                read(&path).unwrap_err().to_string(),
+                format!("line 1 has a NUL character; {NUL_HINT}")
+            );
         }
         std::fs::write(&path, b"\x80\r\n\0\0binary").unwrap();
         assert_eq!(read_bytes(&path).unwrap(), b"\x80\r\n\0\0binary");
@@ -272,7 +271,7 @@ mod tests {
             let utf_16 = |order: fn(u16) -> [u8; 2]| -> Vec<u8> {
                 std::iter::once(0xfeff).chain(text.encode_utf16()).flat_map(order).collect()
             };
-            let marked = [&UTF8_BOM[..], text.as_bytes()].concat();
+            let marked = format!("\u{feff}{text}").into_bytes();
             for saved in [text.into(), marked, utf_16(u16::to_le_bytes), utf_16(u16::to_be_bytes)] {
                 assert_eq!(all(&saved).unwrap(), text.as_bytes());
             }

@@ -56,7 +56,7 @@ fn a_statement_that_the_shell_misreads_or_refuses_commits_nothing() {
     for (script, status) in [
         ("# rehearsal\nBEGIN;\nDELETE FROM t;\nROLLBACK;", 0),
         ("BEGIN; DELETE FROM t;\n# undo\nROLLBACK; BEGIN; COMMIT;", 0),
-        ("/* a file's start */\u{feff}BEGIN; DELETE FROM t; ROLLBACK;", 1),
+        ("/* a file's start */\u{feff}BEGIN; DELETE FROM t; ROLLBACK;", 0),
         ("BEGIN; DELETE FROM t; COMMIT IMMEDIATE;", 1),
         (&format!("BEGIN; DELETE FROM t;\n.import {} t\nCOMMIT;", file.display()), 1),
     ] {

@@ -18,6 +18,7 @@
 use crate::backup::input::Input;
 use crate::backup::script::{self};
 use crate::sql::protected;
+use encoding_rs::Encoding;
 use flate2::read::MultiGzDecoder;
 use quire_node_engine::db::own_writer::GateLog;
 use quire_node_engine::gate::own::WriteTarget;
@@ -28,7 +29,7 @@ use quire_node_load::{
 use quire_node_util::extensions;
 use quire_node_util::journal_mode::{JournalMode, VERSIONS, set_journal};
 use quire_node_util::limits::free_disk_bytes;
-use quire_node_util::text;
+use quire_node_util::text::NUL_HINT;
 use quire_vfs::format::PageSize;
 use quire_vfs::format::database::{DatabaseHeader, MAGIC};
 use quire_vfs::gate::proto::Outcome;
@@ -152,29 +153,27 @@ fn staging_error(error: io::Error) -> LoadError {
 }
 
 fn sniff(head: &[u8]) -> Result<UploadKind, LoadError> {
+    const DECRYPT_HINT: &str = "an encrypted database must be decrypted first";
     if head.starts_with(MAGIC) {
         return Ok(UploadKind::File);
     }
     if head.len() >= 6 && MAGIC.starts_with(head) {
         return Err(LoadError::Corrupt("truncated: it ends in its header".into()));
     }
-    if text::is_utf_16(head) {
+    if Encoding::for_bom(head).is_some() {
         return Ok(UploadKind::Script);
     }
-    if head.len() >= 4 && head.chunks_exact(2).all(|pair| (pair[0] == 0) != (pair[1] == 0)) {
-        return Err(LoadError::Foreign("; it looks like UTF-16 without a byte-order mark: save it as UTF-8"));
+    if head.contains(&0) {
+        return Err(LoadError::Foreign(format!("it has NUL characters; {NUL_HINT}; {DECRYPT_HINT}")));
     }
     let control = |byte: &&u8| byte.is_ascii_control() && !byte.is_ascii_whitespace();
     // The last character may be incomplete.
     let is_utf_8 = std::str::from_utf8(head).map_or_else(|error| error.error_len().is_none(), |_| true);
-    // A script may have another encoding, or a few control characters.
-    if !head.contains(&0) && (is_utf_8 || 16 * head.iter().filter(control).count() <= head.len()) {
+    // A dump may have other bytes, and a few control characters.
+    if is_utf_8 || 16 * head.iter().filter(control).count() <= head.len() {
         return Ok(UploadKind::Script);
     }
-    if is_utf_8 && 16 * head.iter().filter(control).count() <= head.len() {
-        return Err(LoadError::Foreign("; it is text with NUL characters, which are not valid in SQL"));
-    }
-    Err(LoadError::Foreign("; an encrypted database must be decrypted first"))
+    Err(LoadError::Foreign(DECRYPT_HINT.into()))
 }
 
 fn script_error(error: ScriptError) -> LoadError {
@@ -429,7 +428,7 @@ mod tests {
             (vec![b"\x89PNG\r\n\x1a\n".as_slice()], "neither"),
             (vec![&bytes[16..4096]], "neither"),
             (vec![b"INSERT INTO t VALUES('a text\0');".as_slice()], "NUL characters"),
-            (vec![b"S\0E\0L\0E\0C\0T\0".as_slice()], "save it as UTF-8"),
+            (vec![b"S\0E\0L\0E\0C\0T\0".as_slice()], "iconv -f UTF-16LE"),
             (vec![&bytes[..12]], "truncated"),
             (vec![cut], "gzip"),
         ] {

@@ -6,8 +6,8 @@
 //! Statements that access anything outside the database are refused too. A [`Stop`] can cancel the script at any time,
 //! even within a statement.
 //!
-//! Text may be in any encoding that SQLite's shell accepts without conversion, and in UTF-16 with a byte-order mark
-//! ([`quire_node_util::text`]).
+//! A script is UTF-8, or has a byte-order mark ([`quire_node_util::text`]). Only a dump may have other bytes: SQLite
+//! doesn't validate text, and `sqlite3` dumps it as it is stored.
 
 use crate::backup::revert::ExpectedChecksums;
 use crate::sql::ffi::{Failed, execute};
@@ -18,7 +18,7 @@ use quire_node_engine::db::memory::{self, StatementScope};
 use quire_node_load::{ScriptError, Stop};
 use quire_node_util::extensions::with_hint;
 use quire_node_util::lock::lock;
-use quire_node_util::text::Utf8;
+use quire_node_util::text::{CONVERT_HINT, NUL_HINT, Utf8};
 use rusqlite::config::DbConfig;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::limits::Limit;
@@ -29,6 +29,8 @@ use std::sync::{Arc, Mutex};
 
 /// The longest statement, in bytes.
 pub const MAX_STATEMENT: usize = 64 << 20;
+/// The first statement of a dump by `sqlite3`, rqlite or Quire.
+const DUMP_HEADER: &str = "PRAGMA foreign_keys=OFF;";
 /// Bytes read at once.
 const CHUNK_BYTES: usize = 64 << 10;
 
@@ -91,6 +93,7 @@ pub(crate) fn run_with(
         checksums: &mut checksums,
         end: None,
         was_left_empty: false,
+        is_dump: false,
         text: Vec::new(),
         line: 1,
         column: 1,
@@ -118,6 +121,8 @@ struct Runner<'a> {
     end: Option<(TxnEffect, u64)>,
     /// Whether the last `ROLLBACK` left no table.
     was_left_empty: bool,
+    /// Whether [`DUMP_HEADER`] has been read.
+    is_dump: bool,
     /// The text read since the end of the last statement.
     text: Vec<u8>,
     /// The line and column at which `text` begins.
@@ -180,12 +185,22 @@ impl Runner<'_> {
         if let Some(why) = self.stop.reason() {
             return Err(self.stopped(why));
         }
+        self.is_dump |= self.text.ends_with(DUMP_HEADER.as_bytes());
+        if !self.is_dump
+            && let Err(error) = str::from_utf8(&self.text)
+        {
+            let why = format!(
+                "this is not valid UTF-8; {CONVERT_HINT}. To store the bytes as they are, begin with \
+                 `{DUMP_HEADER}`, as a dump does"
+            );
+            return Err(self.error(Some(error.valid_up_to()), why));
+        }
         let sql = match CString::new(std::mem::take(&mut self.text)) {
             Ok(sql) => sql,
             Err(error) => {
                 let at = error.nul_position();
                 self.text = error.into_vec();
-                return Err(self.error(Some(at), "the script contains a NUL character".into()));
+                return Err(self.error(Some(at), format!("the script contains a NUL character; {NUL_HINT}")));
             }
         };
         let stop = self.stop.clone();
@@ -359,6 +374,21 @@ mod tests {
 
     fn run(connection: &mut Connection, script: &[u8]) -> Result<(), ScriptError> {
         run_any(connection, script)
+    }
+
+    #[test]
+    fn only_a_dump_may_have_text_that_is_not_utf_8() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Connection::open(dir.path().join("db")).unwrap();
+        let script = b"CREATE TABLE t(a);\nINSERT INTO t VALUES('g\xf6');\n";
+        let why = run(&mut open(), script).unwrap_err().to_string();
+        assert!(why.contains("line 2") && why.contains("iconv") && why.contains(DUMP_HEADER), "{why}");
+
+        let header = b"/* WARNING: Script requires that SQLITE_DBCONFIG_DEFENSIVE be disabled */\n\
+                       PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n";
+        run(&mut open(), &[&header[..], script, b"COMMIT;\n"].concat()).unwrap();
+        let stored = open().query_row("SELECT typeof(a) || hex(a) FROM t", [], |row| row.get::<_, String>(0));
+        assert_eq!(stored.unwrap(), "text67F6");
     }
 
     #[test]

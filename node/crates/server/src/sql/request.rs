@@ -6,6 +6,7 @@
 
 use super::bindings::{Bindings, Param};
 use crate::sql::splitter;
+use encoding_rs::{Encoding, UTF_8};
 use quire_node_engine::db::memory::budget::Reservation;
 use rusqlite::types::Value;
 use serde::de::{
@@ -113,13 +114,13 @@ pub enum ParseError {
 
 /// Reads the statements of a JSON body.
 pub fn parse_json(body: &[u8]) -> Result<Vec<Statement>, ParseError> {
-    // Skips the byte-order mark of a file from Windows.
-    let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
+    let (encoding, bom_bytes) = Encoding::for_bom(body).unwrap_or((UTF_8, 0));
+    if encoding != UTF_8 {
+        return Err(ParseError::Invalid(format!("the body is {}; send UTF-8", encoding.name())));
+    }
+    let body = &body[bom_bytes..];
     if matches!(body.trim_ascii(), b"" | b"null") {
         return Err(ParseError::Empty);
-    }
-    if quire_node_util::text::is_utf_16(body) {
-        return Err(ParseError::Invalid("the body is UTF-16; send UTF-8".into()));
     }
     let Statements(statements) = serde_json::from_slice(body).map_err(|error| match error.classify() {
         serde_json::error::Category::Data => ParseError::Invalid(error.to_string()),

@@ -61,6 +61,8 @@ impl<'a> Iterator for Words<'a> {
             match *text {
                 [] => return None,
                 [b' ' | b'\t' | b'\n' | b'\r' | 0x0c, ..] => drop(self.advance(1)),
+                // For SQLite, a byte-order mark is white space. Concatenated files have them in the middle.
+                [0xef, 0xbb, 0xbf, ..] => drop(self.advance(3)),
                 [b'-', b'-', ..] => drop(self.advance(find(text, b"\n").unwrap_or(text.len()))),
                 [b'/', b'*', ..] => {
                     let end = find(text.get(2..).unwrap_or_default(), b"*/");

@@ -63,7 +63,7 @@ pub struct ImportOptions {
     pub has_header: Option<bool>,
     /// Rows to skip at the beginning.
     pub skip: u64,
-    /// The file's encoding; if not given, UTF-8 or UTF-16 is detected.
+    /// The file's encoding; UTF-8 if not given. A byte-order mark overrides it.
     pub encoding: Option<&'static Encoding>,
     /// The meaning of commas in numbers; detected if not given.
     pub commas: Option<Commas>,

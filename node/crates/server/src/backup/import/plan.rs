@@ -8,8 +8,7 @@ use super::rows::{Field, TextRow, TextRows};
 use super::{ImportColumn, ImportError, ImportOptions, line_error, next_row};
 use crate::backup::input::Input;
 use crate::sql::words::{Word, words};
-use encoding_rs::Encoding;
-use quire_node_util::text::detect_encoding;
+use encoding_rs::{Encoding, UTF_8};
 use std::io::Read;
 
 /// The size of the sample from which a file's format is detected.
@@ -189,12 +188,7 @@ impl<'a> Plan<'a> {
         table_columns: &[ImportColumn],
     ) -> Result<Plan<'a>, ImportError> {
         let read_error = |error: std::io::Error| ImportError::invalid(format!("{}: {error}", input.name));
-        let encoding = match options.encoding {
-            Some(encoding) => encoding,
-            None => {
-                detect_encoding(&read_sample(input.bytes().map_err(read_error)?).map_err(read_error)?.text)
-            }
-        };
+        let encoding = options.encoding.unwrap_or(UTF_8);
         let sample = read_sample(input.text(encoding).map_err(read_error)?).map_err(read_error)?;
         let declared = sample.declared();
         let mut leading_rows = options.skip.saturating_add(declared.is_some().into());
@@ -205,6 +199,7 @@ impl<'a> Plan<'a> {
         let dialect = TextDialect { separator, end: sample.end() };
 
         let mut rows = TextRows::new(input.text(encoding).map_err(read_error)?, dialect);
+        rows.refuses_unquoted_nul = options.encoding != Some(UTF_8);
         for _ in 0..leading_rows {
             if next_row(input, &mut rows)?.is_none() {
                 break;
@@ -335,11 +330,7 @@ impl<'a> Plan<'a> {
 
 /// Whether a file looks like delimited text with several columns, and not like an SQL script.
 pub fn looks_like_rows(input: &Input, encoding: Option<&'static Encoding>) -> std::io::Result<bool> {
-    let encoding = match encoding {
-        Some(encoding) => encoding,
-        None => detect_encoding(&read_sample(input.bytes()?)?.text),
-    };
-    let Ok(sample) = read_sample(input.text(encoding)?) else { return Ok(false) };
+    let Ok(sample) = read_sample(input.text(encoding.unwrap_or(UTF_8))?) else { return Ok(false) };
     let is_text = !sample.text.contains(&0) && !is_script(&String::from_utf8_lossy(&sample.text));
     Ok(is_text && (sample.declared().is_some() || matches!(sample.separator(0), Separator::Certain(_))))
 }
@@ -348,7 +339,7 @@ pub fn looks_like_rows(input: &Input, encoding: Option<&'static Encoding>) -> st
 fn is_script(text: &str) -> bool {
     const BEGIN: &str = "alter analyze attach begin commit create delete detach drop end explain insert pragma reindex \
                          release replace rollback savepoint select update vacuum values with";
-    let first = words(text.trim_start_matches('\u{feff}')).next();
+    let first = words(text).next();
     first.is_none_or(|first| first == Word::Symbol(b'.') || BEGIN.split(' ').any(|word| first.is(word)))
 }
 

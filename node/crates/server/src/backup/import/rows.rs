@@ -58,12 +58,14 @@ pub(super) struct TextRows<R> {
     dialect: TextDialect,
     /// Lines read so far.
     lines: u64,
+    /// Keeps UTF-16 without a byte-order mark from passing as UTF-8.
+    pub(super) refuses_unquoted_nul: bool,
 }
 
 impl<R: BufRead> TextRows<R> {
     /// The input is UTF-8 without a byte-order mark.
     pub(super) fn new(input: R, dialect: TextDialect) -> TextRows<R> {
-        TextRows { input, dialect, lines: 0 }
+        TextRows { input, dialect, lines: 0, refuses_unquoted_nul: false }
     }
 
     /// The next row; `None` after the last.
@@ -100,6 +102,12 @@ impl<R: BufRead> TextRows<R> {
                 FieldState::Quoted(open) if byte == b'"' => FieldState::Closed(open, at),
                 FieldState::Quoted(_) => field,
                 _ if byte == self.dialect.end => break,
+                _ if byte == 0 && self.refuses_unquoted_nul && self.dialect.separator != 0 => {
+                    return Err(bad(
+                        "there is a NUL character; specify the encoding, such as --encoding utf-16le, or utf-8 \
+                         if the NUL is part of a value",
+                    ));
+                }
                 _ if byte == self.dialect.separator && fields.len() + 1 == MAX_FIELDS => {
                     return Err(bad(&format!("a row has more than {MAX_FIELDS} fields")));
                 }
