@@ -701,12 +701,8 @@ fn local_times_are_resolved_by_the_client() {
     let yesterday = printed("XYZ-2", "yesterday");
     assert!(yesterday.contains(" 00:00:00 +02:00\n") && yesterday.contains("300 inserted"), "{yesterday}");
     assert_contains(&printed("XYZ-2", "2020-05-01 10:20"), "so it is UTC: 2020-05-01 12:20:00 +02:00");
-    let chicago = "CST6CDT,M3.2.0,M11.1.0";
-    assert_contains(&printed("XYZ-2", "Wed Jan  1 10:00:00 CST 2020"), "the zone CST is ambiguous");
-    assert_contains(&printed(chicago, "Wed Jan  1 10:00:00 CST 2020"), "2020-01-01 10:00:00 -06:00");
-    assert_contains(&printed(chicago, "Sun Nov  1 01:30:00 2020"), "twice");
-    assert_contains(&printed(chicago, "Sun Nov  1 01:30:00 CDT 2020"), "01:30:00 -05:00");
-    assert_contains(&printed(chicago, "Sun Mar  8 02:30:00 2020"), "skipped");
+    assert_contains(&printed("XYZ-2", "today 11:04:30 +05:30"), " 11:04:30 +05:30\n");
+    assert_contains(&printed("XYZ-2", "11:04 CST"), "such as 11:04 or yesterday");
     assert_contains(&printed("UTC", "soon"), "such as 11:04 or yesterday");
 }
 

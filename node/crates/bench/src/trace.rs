@@ -3,7 +3,7 @@
 
 use super::{LocalCluster, median_of};
 use anyhow::ensure;
-use chrono::{DateTime, Utc};
+use jiff::Timestamp;
 
 /// The log filter that makes nodes log the steps.
 pub(super) const LOG_FILTER: &str = "info,openraft=error,quire_commit=trace";
@@ -41,11 +41,11 @@ pub(super) struct TracedStep {
 
 /// Microseconds since midnight.
 pub(super) fn now() -> u64 {
-    since_midnight(Utc::now())
+    since_midnight(Timestamp::now())
 }
 
-fn since_midnight(time: DateTime<Utc>) -> u64 {
-    time.timestamp_micros() as u64 % DAY_MICROS
+fn since_midnight(time: Timestamp) -> u64 {
+    time.as_microsecond() as u64 % DAY_MICROS
 }
 
 /// Parses the steps in a node's log. Each line begins with a timestamp such as `2026-05-01T10:20:30.123456Z`.

@@ -1,7 +1,8 @@
 //! Posts JSON to a URL that the user has given. The URL may be a secret, so messages name only its origin.
 
 use crate::sql::json::base64;
-use chrono::{DateTime, Utc};
+use jiff::Timestamp;
+use jiff::fmt::rfc2822;
 use std::sync::Arc;
 use std::time::Duration;
 use ureq::http::StatusCode;
@@ -77,7 +78,7 @@ impl WebhookClient {
         if !response.status().is_success() {
             let header = response.headers().get("retry-after").and_then(|value| value.to_str().ok());
             let retry_after =
-                header.and_then(|value| parse_retry_after(value, Utc::now())).unwrap_or_default();
+                header.and_then(|value| parse_retry_after(value, Timestamp::now())).unwrap_or_default();
             return Err(PostError::Status { status: response.status(), retry_after });
         }
         let _ = response.body_mut().with_config().limit(MAX_RESPONSE_BYTES).read_to_vec();
@@ -92,11 +93,11 @@ impl std::fmt::Debug for WebhookClient {
 }
 
 /// Parses a number of seconds, or a date.
-fn parse_retry_after(value: &str, now: DateTime<Utc>) -> Option<Duration> {
+fn parse_retry_after(value: &str, now: Timestamp) -> Option<Duration> {
     if let Ok(seconds) = value.parse() {
         return Duration::try_from_secs_f64(seconds).ok();
     }
-    DateTime::parse_from_rfc2822(value).ok()?.signed_duration_since(now).to_std().ok()
+    rfc2822::parse(value).ok()?.timestamp().duration_since(now).try_into().ok()
 }
 
 /// Percent-decodes the user name or password of a URL.
@@ -120,7 +121,8 @@ mod tests {
 
     #[test]
     fn retry_after_is_a_number_or_a_date() {
-        let seconds = |value| parse_retry_after(value, DateTime::UNIX_EPOCH).map(|delay| delay.as_secs_f64());
+        let seconds =
+            |value| parse_retry_after(value, Timestamp::UNIX_EPOCH).map(|delay| delay.as_secs_f64());
         assert_eq!(
             ["120", "0.5", "Thu, 01 Jan 1970 00:01:00 GMT"].map(seconds),
             [120.0, 0.5, 60.0].map(Some)

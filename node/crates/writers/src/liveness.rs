@@ -13,7 +13,7 @@
 //! The lease holder is reported to waiting apps and in `/status`.
 
 use super::{Transition, WriteAction};
-use chrono::{DateTime, SecondsFormat};
+use jiff::Timestamp;
 use quire_node_core::lease::{ProbeReply, SLOW_WRITER_THRESHOLD, SessionId, Who};
 use quire_vfs::gate::proto::{Cause, Refusal, RefusalCode, SINCE};
 use std::fmt;
@@ -55,8 +55,8 @@ impl LongWriter {
             0 => "an app".to_owned(),
             pid => format!("process {pid}"),
         };
-        let since = DateTime::from_timestamp(self.since.cast_signed(), 0).unwrap_or_default();
-        format!("{process} on node {node}{SINCE}{}", since.to_rfc3339_opts(SecondsFormat::Secs, true))
+        let since = Timestamp::from_second(self.since.cast_signed()).unwrap_or_default();
+        format!("{process} on node {node}{SINCE}{since}")
     }
 }
 

@@ -3,39 +3,12 @@
 //! The formats that this module parses mean the same on every machine. The command line resolves local times, such as
 //! `11:04`, itself.
 
-use chrono::{DateTime, FixedOffset, NaiveDate, NaiveDateTime, SecondsFormat, Utc};
+use jiff::fmt::temporal::Pieces;
+use jiff::tz::Offset;
+use jiff::{Span, SpanRelativeTo, Timestamp};
 use std::fmt;
 use std::str::FromStr;
 
-/// Formats of times without a zone, which are read as UTC.
-const UTC_FORMATS: [&str; 3] = ["%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S"];
-/// Formats of times from which [`split_zone`] has removed the zone: ISO 8601, and the output of `date` in English
-/// locales.
-const DATE_TIME_FORMATS: [&str; 10] = [
-    "%Y-%m-%dT%H:%M:%S%.f",
-    "%Y-%m-%dT%H:%M",
-    "%Y-%m-%d %H:%M:%S%.f",
-    "%Y-%m-%d %H:%M",
-    "%a %b %d %H:%M:%S %Y",
-    "%a %b %d %I:%M:%S %p %Y",
-    "%a %d %b %H:%M:%S %Y",
-    "%a %d %b %Y %H:%M:%S",
-    "%a %d %b %Y %I:%M:%S %p",
-    "%a, %d %b %Y %H:%M:%S",
-];
-/// Unambiguous zone abbreviations, and their hours east of UTC. CST, IST, BST and many others are ambiguous.
-const ZONES: [(&str, i32); 10] = [
-    ("Z", 0),
-    ("UTC", 0),
-    ("GMT", 0),
-    ("WET", 0),
-    ("WEST", 1),
-    ("CET", 1),
-    ("CEST", 2),
-    ("EET", 2),
-    ("EEST", 3),
-    ("JST", 9),
-];
 const HELP: &str = "give the index of a log entry, a time such as 2026-05-01T10:20:30Z, @1777630830 for seconds since 1970, or -10m for \
                     ten minutes ago (s, m, h, d, w)";
 
@@ -70,13 +43,17 @@ pub enum PointInTimeError {
 
 /// The time now, in milliseconds since 1970.
 pub fn now() -> u64 {
-    u64::try_from(Utc::now().timestamp_millis()).unwrap_or_default()
+    u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default()
 }
 
 /// Formats a time as RFC 3339, in UTC.
 pub fn rfc3339(millis: u64) -> String {
-    let time = i64::try_from(millis).ok().and_then(DateTime::from_timestamp_millis);
-    time.map_or_else(|| format!("{millis} ms"), |time| time.to_rfc3339_opts(SecondsFormat::Millis, true))
+    timestamp(millis).map_or_else(|| format!("{millis} ms"), |time| format!("{time:.3}"))
+}
+
+/// Converts milliseconds since 1970. `None` after the year 9999.
+pub fn timestamp(millis: u64) -> Option<Timestamp> {
+    Timestamp::from_millisecond(millis.try_into().ok()?).ok()
 }
 
 impl fmt::Display for PointInTime {
@@ -101,89 +78,28 @@ impl PointInTime {
     }
 }
 
-/// Parses a duration such as `1h30m` into milliseconds.
-fn parse_duration_millis(mut text: &str) -> Option<u64> {
-    let mut total = 0u64;
-    while !text.is_empty() {
-        let (number, rest) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
-        let unit = rest.chars().next()?;
-        let millis = match unit {
-            's' => 1000,
-            'm' => 60_000,
-            'h' => 3_600_000,
-            'd' => 86_400_000,
-            'w' => 604_800_000,
-            _ => return None,
-        };
-        total = total.checked_add(number.parse::<u64>().ok()?.checked_mul(millis)?)?;
-        text = &rest[unit.len_utf8()..];
-    }
-    Some(total)
+/// Parses a duration such as `1h30m` into milliseconds. Months and years are refused, as their length varies.
+fn parse_duration_millis(text: &str) -> Option<u64> {
+    let duration = text.parse::<Span>().ok()?.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
+    duration.as_millis().try_into().ok()
 }
 
-/// Parses the seconds in `@1777630830` or `@1777630830.5`, as GNU `date` does, into milliseconds.
-fn parse_unix_time(text: &str) -> Option<u64> {
-    let (seconds, rest) = text.split_once('.').unwrap_or((text, ""));
-    let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-    let millis: u64 = format!("{:0<3.3}", rest).parse().ok().filter(|_| is_number(rest))?;
-    seconds.parse::<u64>().ok().filter(|_| is_number(seconds))?.checked_mul(1000)?.checked_add(millis)
+/// Parses the seconds in `@1777630830` or `@1777630830.5`, as GNU `date` does.
+fn parse_unix_time(text: &str) -> Option<Timestamp> {
+    Timestamp::strptime("%s%.f", text).ok()
 }
 
-/// Separates a time from its zone, which may be a word of its own or follow the time of day directly.
-pub fn split_zone(text: &str) -> (String, Option<&str>) {
-    let is_name = |word: &str| {
-        word.bytes().all(|byte| byte.is_ascii_uppercase()) && !matches!(word, "AM" | "PM") || word == "utc"
-    };
-    let (mut rest, mut zone) = (Vec::new(), None);
-    for word in text.split_whitespace() {
-        let suffix = word.find(':').and_then(|colon| Some(colon + word[colon..].find(['+', '-', 'Z', 'z'])?));
-        let start = if word.starts_with(['+', '-']) || is_name(word) { Some(0) } else { suffix };
-        let (before, after) = word.split_at(start.filter(|_| zone.is_none()).unwrap_or(word.len()));
-        rest.extend(Some(before).filter(|before| !before.is_empty()));
-        zone = zone.or(Some(after).filter(|after| !after.is_empty()));
-    }
-    (rest.join(" "), zone)
+/// Rewrites a zone that is a word of its own, as in `10:20 +02` or `10:20 UTC`, to ISO 8601.
+pub fn attach_zone(text: &str) -> String {
+    text.replace(" UTC", "Z").replace(" +", "+").replace(" -", "-")
 }
 
-/// The offset of `+02`, `+0200`, `+02:00`, or an unambiguous abbreviation.
-pub fn zone_offset(zone: &str) -> Option<FixedOffset> {
-    if let Some((_, hours)) = ZONES.iter().find(|(name, _)| name.eq_ignore_ascii_case(zone)) {
-        return FixedOffset::east_opt(hours * 3600);
-    }
-    // chrono ignores what follows an offset.
-    let digits = zone.strip_prefix(['+', '-'])?.replacen(':', "", 1);
-    let minutes = match digits.len() {
-        2 => "00",
-        4 => "",
-        _ => return None,
-    };
-    format!("{}{digits}{minutes}", &zone[..1]).parse().ok()
-}
-
-/// Parses a date and a time of day, without a zone.
-pub fn parse_date_time(text: &str) -> Option<NaiveDateTime> {
-    DATE_TIME_FORMATS.iter().find_map(|form| NaiveDateTime::parse_from_str(text, form).ok())
-}
-
-fn parse_zoned_time(text: &str) -> Option<i64> {
-    let (rest, zone) = split_zone(text);
-    Some(parse_date_time(&rest)?.and_local_timezone(zone_offset(zone?)?).single()?.timestamp_millis())
-}
-
-/// Parses RFC 3339, or a shortened form without a zone, which is read as UTC.
-fn parse_iso_time(text: &str) -> Option<i64> {
-    let text = text.replacen(' ', "T", 1).replace(" +", "+").replace(" -", "-");
-    if let Ok(time) = DateTime::parse_from_rfc3339(&text) {
-        return Some(time.timestamp_millis());
-    }
-    // Accept an offset without a colon, such as `+0200`.
-    if let Ok(time) = DateTime::parse_from_str(&text, "%Y-%m-%dT%H:%M:%S%.f%z") {
-        return Some(time.timestamp_millis());
-    }
-    let day = || NaiveDate::parse_from_str(&text, "%Y-%m-%d").ok()?.and_hms_opt(0, 0, 0);
-    let found =
-        UTC_FORMATS.iter().find_map(|form| NaiveDateTime::parse_from_str(&text, form).ok()).or_else(day);
-    found.map(|time| time.and_utc().timestamp_millis())
+/// Parses a date of ISO 8601. It may lack the time of day, which is then 00:00, and the offset, which is then UTC's.
+fn parse_iso_time(text: &str) -> Option<Timestamp> {
+    let text = attach_zone(text);
+    let pieces = Pieces::parse(&text).ok().filter(|pieces| pieces.time_zone_annotation().is_none())?;
+    let time = pieces.date().to_datetime(pieces.time().unwrap_or_default());
+    pieces.to_numeric_offset().unwrap_or(Offset::UTC).to_timestamp(time).ok()
 }
 
 impl FromStr for PointInTime {
@@ -198,14 +114,14 @@ impl FromStr for PointInTime {
         if let Some(text) = text.strip_prefix('-').filter(|text| !text.is_empty()) {
             return parse_duration_millis(text).map(PointInTime::Ago).ok_or_else(bad);
         }
-        if let Some(text) = text.strip_prefix('@') {
-            return parse_unix_time(text).map(PointInTime::Time).ok_or_else(bad);
-        }
         if let Ok(index) = text.parse() {
             return Ok(PointInTime::Entry(index));
         }
-        let time = parse_iso_time(text).or_else(|| parse_zoned_time(text));
-        time.and_then(|time| u64::try_from(time).ok()).map(PointInTime::Time).ok_or_else(bad)
+        let time = match text.strip_prefix('@') {
+            Some(seconds) => parse_unix_time(seconds),
+            None => parse_iso_time(text),
+        };
+        time.and_then(|time| u64::try_from(time.as_millisecond()).ok()).map(PointInTime::Time).ok_or_else(bad)
     }
 }
 
@@ -232,17 +148,20 @@ mod tests {
             ("2026-05-01 12:20:30+02", PointInTime::Time(at)),
             ("2026-05-01T12:20+02", PointInTime::Time(at - 30_000)),
             ("2026-05-01 06:50 -03:30", PointInTime::Time(at - 30_000)),
-            ("Fri May  1 10:20:30 UTC 2026", PointInTime::Time(at)),
-            ("Fri May  1 12:20:30 PM CEST 2026", PointInTime::Time(at)),
-            ("Fri 01 May 2026 01:20:30 PM +03", PointInTime::Time(at)),
-            ("Fri, 01 May 2026 12:20:30 +0200", PointInTime::Time(at)),
+            ("2026-05-01 10:20", PointInTime::Time(at - 30_000)),
+            ("2026-05-01 12:20 +02", PointInTime::Time(at - 30_000)),
             ("2026-05-01", PointInTime::Time(at - 37_230_000)),
         ] {
             assert_eq!(text.parse(), Ok(expected), "{text}");
         }
-        for (text, ago) in
-            [("-10m", 600_000), ("-1h30m", 5_400_000), ("-1w", 604_800_000), ("-0s", 0), ("now", 0)]
-        {
+        for (text, ago) in [
+            ("-10m", 600_000),
+            ("-1h30m", 5_400_000),
+            ("-2d", 172_800_000),
+            ("-1w", 604_800_000),
+            ("-0s", 0),
+            ("now", 0),
+        ] {
             assert_eq!(text.parse(), Ok(PointInTime::Ago(ago)), "{text}");
             assert_eq!(PointInTime::Ago(ago).resolve(at), Ok(PointInTime::Time(at - ago)));
         }
@@ -265,8 +184,9 @@ mod tests {
             "2026-05-01 10:20:30 UTC +02",
             "2026-05-01 10:20:30 UTC+2",
             "2026-05-01 10:20:30 +0é",
-            "Fri May  1 10:20:30 2026",
-            "Sat May  1 10:20:30 UTC 2026",
+            "2026-05-01T10:20[Europe/Berlin]",
+            "--10m",
+            "-1mo",
             "2026-13-01",
             "1.5",
             "-99999999999999999999d",

@@ -43,12 +43,12 @@ use super::{ArchiveError, StoreTimeout};
 use crate::key::{ArchiveKeys, KeyError};
 use crate::url::{URL_HELP, archive_url, is_encrypted, store_url, url_problem};
 use bytes::Bytes;
-use chrono::DateTime;
 use client::{Dialect, StoreClient};
 use content::UploadTarget;
 use directory::{Directory, DirectoryUpload};
 use download::{Download, MAX_ATTEMPTS, RETRY_BACKOFF, RangeRequest};
 use futures_util::FutureExt as _;
+use jiff::Timestamp;
 use keyring::Keyring;
 use listing::{FileListing, is_transient};
 use manifest::ManifestCache;
@@ -438,11 +438,9 @@ impl Folder {
         let path = self.path(file);
         let found = self.archive.request(|| self.archive.store.get_opts(&path, head.clone())).await?;
         let stored_time = found.attributes.get(&self.archive.dialect.timestamp_attribute());
-        let stored_time = stored_time.and_then(|time| DateTime::parse_from_rfc3339(time.as_ref()).ok());
-        let times = [
-            Some(found.meta.last_modified.timestamp_millis()),
-            stored_time.map(|time| time.timestamp_millis()),
-        ];
+        let stored_time = stored_time.and_then(|time| time.parse::<Timestamp>().ok());
+        let times =
+            [Some(found.meta.last_modified.timestamp_millis()), stored_time.map(Timestamp::as_millisecond)];
         Ok(times.into_iter().flatten().max().unwrap_or_default().max(0) as u64)
     }
 

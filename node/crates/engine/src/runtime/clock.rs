@@ -1,7 +1,7 @@
 //! Reads the runtime's clock, so that a simulation can set the time. In a running node, that is the system's
 //! clock.
 
-use chrono::{DateTime, SecondsFormat};
+use jiff::Timestamp;
 use nix::time::ClockId;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -36,8 +36,8 @@ pub(crate) fn since(at: Instant) -> Duration {
 
 /// Formats seconds since 1970 as an RFC 3339 time in UTC. Empty if the time is out of range.
 pub fn rfc3339(seconds: u64) -> String {
-    let time = i64::try_from(seconds).ok().and_then(|seconds| DateTime::from_timestamp(seconds, 0));
-    time.map_or_else(String::new, |time| time.to_rfc3339_opts(SecondsFormat::Secs, true))
+    let time = i64::try_from(seconds).ok().and_then(|seconds| Timestamp::from_second(seconds).ok());
+    time.map_or_else(String::new, |time| time.to_string())
 }
 
 #[cfg(test)]

@@ -14,7 +14,6 @@ use super::world::{World, note};
 use super::{Rule, Visit, is_broken};
 use crate::runtime::clock;
 use async_trait::async_trait;
-use chrono::DateTime;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::memory::InMemory;
@@ -187,7 +186,8 @@ impl ObjectStore for FaultyStore {
         if world.profile.is_pair
             && let Some(written) = world.bucket.written.lock().unwrap().get(&found.meta.e_tag)
         {
-            found.meta.last_modified = DateTime::UNIX_EPOCH + CLOCK_AT_START + (*written - world.start);
+            found.meta.last_modified =
+                (std::time::UNIX_EPOCH + CLOCK_AT_START + (*written - world.start)).into();
         }
         Ok(found)
     }

@@ -74,6 +74,8 @@ impl Params {
     }
 }
 
+/// Accepts what Go's `time.ParseDuration` does, as rqlite's clients may send it. `jiff` refuses `0`, `.5s`, `1.5h30m`,
+/// `1s1m` and more than nine decimals.
 fn go_duration(text: &str) -> Option<Duration> {
     if text == "0" {
         return Some(Duration::ZERO);

@@ -1,6 +1,7 @@
 //! Formats times in columns of type DATE, DATETIME or TIMESTAMP by RFC 3339. Other values stay unchanged.
 
-use chrono::{DateTime, Datelike as _, SecondsFormat};
+use jiff::SignedDuration;
+use jiff::civil::{DateTime, Time, date};
 
 /// Converts a time such as `2024-05-01`, `2024-05-01 10:20` or `2024-05-01T10:20:30.5+02:00` to RFC 3339.
 pub(crate) fn normalize(text: &str) -> Option<String> {
@@ -14,28 +15,25 @@ pub(crate) fn normalize(text: &str) -> Option<String> {
     };
     let zone = if matches!(zone, "" | "+00:00" | "-00:00") { "Z" } else { zone };
     let seconds = if time.len() == 5 { ":00" } else { "" };
-    // Other parsers reject leap seconds, and more than nine decimals.
-    let (clock, fraction) = time.split_once('.').unwrap_or((time, ""));
-    DateTime::parse_from_rfc3339(&format!("{date}T{time}{seconds}{zone}"))
-        .ok()
-        .filter(|_| !clock.ends_with(":60") && fraction.len() <= 9)?;
-    let fraction = fraction.trim_end_matches('0');
-    let dot = if fraction.is_empty() { "" } else { "." };
-    Some(format!("{date}T{clock}{seconds}{dot}{fraction}{zone}"))
+    let local = format!("{date}T{time}{seconds}");
+    let canonical = local.parse::<DateTime>().ok()?.to_string();
+    // ISO 8601 has more forms than RFC 3339, and other parsers reject leap seconds.
+    let is_rfc_3339 = local.strip_prefix(&canonical)?.trim_matches(['.', '0']).is_empty();
+    let is_offset = |text: &str| text.len() == 5 && Time::strptime("%H:%M", text).is_ok();
+    let has_zone = zone == "Z" || zone.strip_prefix(['+', '-']).is_some_and(is_offset);
+    (is_rfc_3339 && has_zone).then(|| canonical + zone)
 }
 
 /// Converts a Unix time to RFC 3339. The value is in seconds, or in milliseconds if its magnitude exceeds
 /// 10^12. Returns `None` outside the years 0 to 9999.
 pub(crate) fn from_unix(value: i64) -> Option<String> {
-    let (seconds, millis) = match value {
-        -1_000_000_000_000..=1_000_000_000_000 => (value, 0),
-        _ => (value.div_euclid(1000), value.rem_euclid(1000) as u32),
+    let elapsed = match value {
+        -1_000_000_000_000..=1_000_000_000_000 => SignedDuration::from_secs(value),
+        _ => SignedDuration::from_millis(value),
     };
-    let time = DateTime::from_timestamp(seconds, millis * 1_000_000)?;
-    // Removes trailing zeros after the point, and the point if nothing follows.
-    let text = time.to_rfc3339_opts(SecondsFormat::Millis, true);
-    let text = text.trim_end_matches('Z').trim_end_matches('0').trim_end_matches('.');
-    (0..=9999).contains(&time.year()).then(|| format!("{text}Z"))
+    // A `Timestamp` can't hold 9999-12-31, which apps use for "never".
+    let time = date(1970, 1, 1).at(0, 0, 0, 0).checked_add(elapsed).ok()?;
+    (time.year() >= 0).then(|| format!("{time}Z"))
 }
 
 #[cfg(test)]
@@ -68,6 +66,11 @@ mod tests {
             "2024-05-01 10",
             "2024-05-01 10:20:30.",
             "2024-05-01 10:20:30+1",
+            "2024-05-01 10:20:30+02",
+            "2024-05-01 10:20:30+24:00",
+            "2024-05-01 23:59:60",
+            "2024-05-01 10:20:30,5",
+            "2024-05-01 10:20:30.1234567890",
             "2024-05-01 10:20:30+é0:00",
             "äääää-05-01",
             "2024-05-1é",
@@ -82,6 +85,7 @@ mod tests {
         assert_eq!(from_unix(-1).as_deref(), Some("1969-12-31T23:59:59Z"));
         assert_eq!(from_unix(1_795_437_123).as_deref(), Some("2026-11-23T12:32:03Z"));
         assert_eq!(from_unix(1_795_437_123_250).as_deref(), Some("2026-11-23T12:32:03.25Z"));
+        assert_eq!(from_unix(253_402_300_799).as_deref(), Some("9999-12-31T23:59:59Z"));
         assert_eq!((from_unix(i64::MAX), from_unix(i64::MIN)), (None, None));
     }
 }
