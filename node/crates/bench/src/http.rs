@@ -263,14 +263,12 @@ impl Client {
             "{} sent an unexpectedly large response",
             self.address
         );
-        if !is_complete(&self.response)? {
-            return Ok(None);
-        }
-        let text = String::from_utf8_lossy(&self.response);
-        if text.starts_with("HTTP/1.1 401") {
+        let Some(status) = status_if_complete(&self.response)? else { return Ok(None) };
+        if status == 401 {
             bail!(unauthorized_message(&self.address));
         }
-        if !text.starts_with("HTTP/1.1 200") || text.contains("\"error\"") {
+        let text = String::from_utf8_lossy(&self.response);
+        if status != 200 || text.contains("\"error\"") {
             bail!("{} responded: {text}", self.address);
         }
         self.response.clear();
@@ -278,18 +276,21 @@ impl Client {
     }
 }
 
-/// Whether a response with a length, or in chunks, is complete.
-fn is_complete(response: &[u8]) -> anyhow::Result<bool> {
-    const END: &[u8] = b"\r\n\r\n";
-    let Some(at) = response.windows(END.len()).position(|window| window == END) else { return Ok(false) };
-    let (head, body) = response.split_at(at + END.len());
-    let head = String::from_utf8_lossy(head).to_lowercase();
-    let header = |name: &str| head.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-    if header("transfer-encoding:") == Some("chunked") {
-        return Ok(body.ends_with(b"0\r\n\r\n"));
-    }
-    let length: usize = header("content-length:").context("a response without a length")?.parse()?;
-    Ok(body.len() >= length)
+/// The status of a response with a length, or in chunks, once all of it has arrived.
+fn status_if_complete(response: &[u8]) -> anyhow::Result<Option<u16>> {
+    let mut headers = [httparse::EMPTY_HEADER; 64];
+    let mut head = httparse::Response::new(&mut headers);
+    let httparse::Status::Complete(head_bytes) = head.parse(response)? else { return Ok(None) };
+    let body = &response[head_bytes..];
+    let header = |name| head.headers.iter().find(|it| it.name.eq_ignore_ascii_case(name)).map(|it| it.value);
+    let is_complete =
+        if header("transfer-encoding").is_some_and(|value| value.eq_ignore_ascii_case(b"chunked")) {
+            body.ends_with(b"0\r\n\r\n")
+        } else {
+            let length = header("content-length").context("a response without a length")?;
+            body.len() >= str::from_utf8(length)?.parse()?
+        };
+    Ok(head.code.filter(|_| is_complete))
 }
 
 #[cfg(test)]
@@ -298,6 +299,7 @@ mod tests {
 
     #[test]
     fn the_end_of_a_response_is_detected() {
+        let is_complete = |response: &[u8]| status_if_complete(response).map(|status| status == Some(200));
         let complete = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
         assert!((0..complete.len()).all(|n| !is_complete(&complete[..n]).unwrap()));
         assert!(is_complete(complete).unwrap());

@@ -10,6 +10,7 @@
 
 use super::events::{FileEvents, WriteState};
 use crate::config::HealthCheck;
+use httparse::{EMPTY_HEADER, ParserConfig, Status};
 use quire_node_apps::printable;
 use quire_node_apps::probe::PROBE_TIMEOUT;
 use quire_node_local::note;
@@ -28,6 +29,7 @@ const HEALTH_PATHS: [&str; 4] = ["/healthz", "/health", "/api/health", "/up"];
 /// The statuses with which servers refuse a host.
 const WRONG_HOST: [u16; 3] = [400, 403, 421];
 const MAX_REDIRECTS: usize = 4;
+const MAX_HEADERS: usize = 256;
 const MAX_RESPONSE_BYTES: u64 = 1 << 20;
 /// A server may listen long before it responds. Its exit ends the wait.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -234,27 +236,29 @@ fn request(address: SocketAddr, head: &str, timeout: Duration) -> io::Result<(u1
 }
 
 fn read_head(response: &mut BufReader<impl io::Read>) -> io::Result<(u16, Option<String>)> {
-    let mut protocol = [0; 5];
-    response.read_exact(&mut protocol)?;
-    if protocol != *b"HTTP/" {
-        return Err(io::ErrorKind::InvalidData.into());
-    }
-    let (mut status, mut location) = (None, None);
-    for line in response.split(b'\n') {
-        let line = line?;
-        let line = String::from_utf8_lossy(line.trim_ascii());
-        if status.is_none() {
-            let code = line.split_ascii_whitespace().nth(1).and_then(|code| code.parse().ok());
-            status = Some(code.ok_or(io::ErrorKind::InvalidData)?);
-        } else if line.is_empty() {
-            break;
-        } else if let Some((name, value)) = line.split_once(':')
-            && name.eq_ignore_ascii_case("location")
-        {
-            location = Some(value.trim().to_owned());
+    let mut parser = ParserConfig::default();
+    parser
+        .allow_multiple_spaces_in_response_status_delimiters(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .ignore_invalid_headers_in_responses(true);
+    let mut bytes = Vec::new();
+    loop {
+        let consumed = bytes.len();
+        bytes.extend_from_slice(response.fill_buf()?);
+        let mut headers = [EMPTY_HEADER; MAX_HEADERS];
+        let mut head = httparse::Response::new(&mut headers);
+        match parser.parse_response(&mut head, &bytes).map_err(io::Error::other)? {
+            Status::Complete(length) => {
+                response.consume(length - consumed);
+                let location =
+                    head.headers.iter().find(|header| header.name.eq_ignore_ascii_case("location"));
+                let location = location.map(|header| String::from_utf8_lossy(header.value).into_owned());
+                return Ok((head.code.ok_or(io::ErrorKind::InvalidData)?, location));
+            }
+            Status::Partial if bytes.len() == consumed => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Status::Partial => response.consume(bytes.len() - consumed),
         }
     }
-    Ok((status.ok_or(io::ErrorKind::InvalidData)?, location))
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! uploads in plain HTTP/1 through `--listen` are recognized.
 
 use crate::config::{ClientAddress, HealthCheck, RunConfig};
+use httparse::ParserConfig;
 use quire_node_apps::health::{PROBE_INTERVAL, START_TIMEOUT};
 use quire_node_apps::probe::PROBE_TIMEOUT;
 use quire_node_core::faults::FaultCause;
@@ -72,10 +73,12 @@ async fn read_status(response: impl AsyncBufRead + Unpin) -> Result<u16, HealthE
     let mut lines = response.split(b'\n');
     loop {
         let line = lines.next_segment().await?.ok_or(HealthError::Malformed { is_empty: true })?;
-        let line = String::from_utf8_lossy(&line);
-        let status =
-            line.strip_prefix("HTTP/").and_then(|rest| rest.split_ascii_whitespace().nth(1)?.parse().ok());
-        match status.ok_or(HealthError::Malformed { is_empty: false })? {
+        let mut head = httparse::Response::new(&mut []);
+        // The code is set even if the reason after it is malformed.
+        let _ = ParserConfig::default()
+            .allow_multiple_spaces_in_response_status_delimiters(true)
+            .parse_response(&mut head, &line);
+        match head.code.ok_or(HealthError::Malformed { is_empty: false })? {
             100 | 102..200 => {
                 while lines.next_segment().await?.is_some_and(|line| !line.trim_ascii().is_empty()) {}
             }
