@@ -1,14 +1,16 @@
 //! The TCP sockets of this network namespace, and the processes that have them, from `/proc`.
 
 use super::procfs;
+use procfs_core::net::{TcpNetEntries, TcpNetEntry, TcpState};
+use procfs_core::{ExplicitSystemInfo, FromReadSI as _};
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, Read};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 
-/// The state of a listening socket in `/proc/net/tcp`.
-const LISTEN: &str = "0A";
+/// The state of a listening socket, as a column of `/proc/net/tcp`.
+const LISTEN: &str = " 0A ";
 
 /// A kernel without IPv6 lacks the second.
 const TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
@@ -39,19 +41,18 @@ pub struct SocketTable(Vec<TcpSocket>);
 impl SocketTable {
     /// Reads all sockets.
     pub fn read() -> SocketTable {
-        let mut sockets = Vec::new();
-        for table in TABLES.iter().flat_map(std::fs::read_to_string) {
-            sockets.extend(table.lines().filter_map(parse_socket));
-        }
-        SocketTable(sockets)
+        SocketTable(TABLES.iter().flat_map(File::open).flat_map(parse_sockets).collect())
     }
 
     /// Reads only the listeners, which precede the many connections of a busy machine.
     pub fn read_listeners() -> SocketTable {
         let mut sockets = Vec::new();
         for table in TABLES.iter().flat_map(File::open) {
-            let lines = BufReader::new(table).lines().map_while(Result::ok);
-            sockets.extend(lines.filter_map(|line| parse_socket(&line)).take_while(|it| it.remote.is_none()));
+            let mut lines = BufReader::new(table).lines().map_while(Result::ok);
+            let heading = lines.next();
+            let listeners =
+                Vec::from_iter(heading.into_iter().chain(lines.take_while(|line| line.contains(LISTEN))));
+            sockets.extend(parse_sockets(listeners.join("\n").as_bytes()));
         }
         SocketTable(sockets)
     }
@@ -124,32 +125,19 @@ pub fn inode_of(descriptor: &Path) -> Option<u64> {
     target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
 }
 
-fn parse_socket(line: &str) -> Option<TcpSocket> {
-    let [_, local, remote, state, _, _, _, uid, _, inode, ..] = Vec::from_iter(line.split_whitespace())[..]
-    else {
-        return None;
+fn parse_sockets(table: impl Read) -> Vec<TcpSocket> {
+    // Only the byte order matters for this table.
+    let is_little_endian = cfg!(target_endian = "little");
+    let system =
+        ExplicitSystemInfo { boot_time_secs: 0, ticks_per_second: 0, page_size: 0, is_little_endian };
+    let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
+    let socket = |entry: TcpNetEntry| TcpSocket {
+        local: canonical(entry.local_address),
+        remote: (entry.state != TcpState::Listen).then_some(canonical(entry.remote_address)),
+        uid: entry.uid,
+        inode: entry.inode,
     };
-    let remote = if state == LISTEN { None } else { Some(parse_address(remote)?) };
-    Some(TcpSocket {
-        local: parse_address(local)?,
-        remote,
-        uid: uid.parse().ok()?,
-        inode: inode.parse().ok()?,
-    })
-}
-
-/// The kernel prints an address as 32-bit words in its own byte order.
-fn parse_address(text: &str) -> Option<SocketAddr> {
-    let (words, port) = text.split_once(':')?;
-    let mut bytes = Vec::new();
-    for at in (0..words.len()).step_by(8) {
-        bytes.extend(u32::from_str_radix(words.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
-    }
-    let ip = match <[u8; 4]>::try_from(&bytes[..]) {
-        Ok(v4) => IpAddr::from(v4),
-        Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
-    };
-    Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+    TcpNetEntries::from_read(table, &system).into_iter().flat_map(|entries| entries.0).map(socket).collect()
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::uio::{RemoteIoVec, process_vm_readv, process_vm_writev};
 use nix::unistd::Pid;
+use procfs_core::{FromRead as _, LoadAverage};
 use quire_node_util::lock::lock;
 use quire_node_util::process::is_stopped;
 use quire_vfs::gate::lock::is_marked_in;
@@ -161,8 +162,7 @@ pub(super) fn process_of(thread: u32) -> io::Result<u32> {
 
 /// The id of the newest process or thread on this machine; 0 if it is unknown.
 pub(super) fn last_pid() -> u32 {
-    let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    load.split_whitespace().next_back().and_then(|pid| pid.parse().ok()).unwrap_or_default()
+    LoadAverage::from_file("/proc/loadavg").map_or(0, |load| load.latest_pid)
 }
 
 /// What a process has mapped.

@@ -2,6 +2,7 @@
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::statvfs::statvfs;
+use procfs_core::{FromRead as _, ProcessCGroup, ProcessCGroups};
 use std::fs::read_to_string;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -56,18 +57,19 @@ pub fn memory_bytes() -> usize {
 /// The lowest memory limit of the listed cgroups and their ancestors, in version 1 or 2. In a container, only the root
 /// of the hierarchy may be visible.
 fn cgroup_memory(mount: &Path, cgroups: &str) -> Option<u64> {
-    let files = |line: &str| {
-        let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
-        let names: &[&str] = match controllers {
+    let files = |group: ProcessCGroup| {
+        let (controllers, path) = (group.controllers.join(","), group.pathname.strip_prefix('/')?);
+        let names: &[&str] = match controllers.as_str() {
             "" => &["memory.max", "memory.high"],
             "memory" => &["memory.limit_in_bytes"],
             _ => return None,
         };
-        let directories = Path::new(path).ancestors().map(|group| mount.join(controllers).join(group));
+        let directories = Path::new(path).ancestors().map(|group| mount.join(&controllers).join(group));
         Some(directories.flat_map(|dir| names.iter().map(move |name| dir.join(name))).collect::<Vec<_>>())
     };
-    cgroups
-        .lines()
+    ProcessCGroups::from_read(cgroups.as_bytes())
+        .ok()?
+        .into_iter()
         .filter_map(files)
         .flatten()
         .filter_map(|file| read_to_string(file).ok()?.trim().parse().ok())

@@ -5,8 +5,8 @@
 
 use nix::libc;
 use nix::unistd::{Pid, getsid};
-use procfs_core::FromRead as _;
 use procfs_core::process::Stat;
+use procfs_core::{FromRead as _, ProcessCGroups};
 use std::fs::read_to_string;
 
 /// The pid of the app that uses a connection held by process `peer`. `quire run` holds the connections of the programs
@@ -62,12 +62,11 @@ pub fn ancestors(pid: u32) -> impl Iterator<Item = u32> {
 
 /// Whether a process's control group is frozen, as by `docker pause`. `/proc` shows such a process as sleeping.
 fn is_frozen(pid: u32) -> bool {
-    let groups = read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-    groups.lines().any(|line| {
-        let mut parts = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { return false };
+    let groups = ProcessCGroups::from_file(format!("/proc/{pid}/cgroup"));
+    groups.into_iter().flatten().any(|group| {
+        let path = &group.pathname;
         let contains = |file: String, what| read_to_string(file).is_ok_and(|text| text.contains(what));
-        match controllers {
+        match group.controllers.join(",").as_str() {
             "" => contains(format!("/sys/fs/cgroup{path}/cgroup.events"), "frozen 1"),
             "freezer" => contains(format!("/sys/fs/cgroup/freezer{path}/freezer.state"), "FROZEN"),
             _ => false,

@@ -4,7 +4,8 @@
 //! copied. A table that is too wide becomes a list of its rows. A link gets a number, and its target follows the section.
 
 use pulldown_cmark::{CodeBlockKind, Event, LinkType, Options, Parser, Tag, TagEnd};
-use unicode_width::UnicodeWidthStr as _;
+use textwrap::WordSplitter;
+use textwrap::core::display_width;
 
 const BOLD: &str = "\x1b[1m";
 const DIM: &str = "\x1b[2m";
@@ -157,19 +158,17 @@ impl Writer {
 
     /// Writes `text` after `lead`, and indents the lines that follow.
     fn write_wrapped(&mut self, lead: &str, indent: usize, text: &str) {
-        let mut words = text.split_ascii_whitespace();
-        let Some(first) = words.next() else { return };
-        self.output += &format!("{lead}{first}");
-        let mut column = lead.len() + columns(first);
-        for word in words {
-            if column + 1 + columns(word) > self.width {
-                self.output += &format!("\n{:indent$}{word}", "");
-                column = indent + columns(word);
-            } else {
-                self.output += &format!(" {word}");
-                column += 1 + columns(word);
-            }
+        let text = Vec::from_iter(text.split_ascii_whitespace()).join(" ");
+        if text.is_empty() {
+            return;
         }
+        let indent = " ".repeat(indent);
+        let options = textwrap::Options::new(self.width)
+            .initial_indent(lead)
+            .subsequent_indent(&indent)
+            .break_words(false)
+            .word_splitter(WordSplitter::NoHyphenation);
+        self.output += &textwrap::fill(&text, options);
         self.output.push('\n');
     }
 
@@ -179,7 +178,7 @@ impl Writer {
         let mut widths = vec![0; headings.len()];
         for row in &rows {
             for (width, cell) in widths.iter_mut().zip(row) {
-                *width = columns(cell).max(*width);
+                *width = display_width(cell).max(*width);
             }
         }
         if widths.iter().map(|width| width + 2).sum::<usize>() <= self.width + 2 {
@@ -196,7 +195,7 @@ impl Writer {
         let mut line = String::new();
         for (cell, width) in cells.iter().zip(widths) {
             line += cell;
-            line += &" ".repeat(width + 2 - columns(cell));
+            line += &" ".repeat(width + 2 - display_width(cell));
         }
         self.output += line.trim_end();
         self.output.push('\n');
@@ -214,8 +213,4 @@ impl Writer {
 
 fn without_styles(text: &str) -> String {
     text.replace(BOLD, "").replace(DIM, "").replace(RESET, "")
-}
-
-fn columns(text: &str) -> usize {
-    without_styles(text).width()
 }

@@ -423,9 +423,7 @@ mod tests {
     fn the_format_matches_the_golden_file() {
         let page_size = PageSize::new(512).unwrap();
         let header = Header { page_size, pages: 1, min: 1, max: 2, time: 3, checksum: DbChecksum(4) };
-        let hex: String =
-            encode(header, &[(1, vec![0; 512])]).iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(hex, GOLDEN);
+        assert_eq!(quire_node_util::text::hex(&encode(header, &[(1, vec![0; 512])])), GOLDEN);
     }
 
     const GOLDEN: &str = "4c5458310000000200000200000000010000000000000001000000000000000200000000000000030000000000000000\

@@ -116,8 +116,5 @@ impl Bindings {
 /// Parses a BLOB literal, such as `x'6869'`.
 pub fn blob_literal(text: &str) -> Option<Vec<u8>> {
     let digits = text.trim().strip_prefix(['x', 'X'])?.strip_prefix('\'')?.strip_suffix('\'')?;
-    let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
-    let (pairs, rest) = digits.as_bytes().as_chunks::<2>();
-    let bytes = pairs.iter().map(|[high, low]| Some(digit(*high)? << 4 | digit(*low)?));
-    if rest.is_empty() { bytes.collect() } else { None }
+    hex::decode(digits).ok()
 }

@@ -153,9 +153,7 @@ pub(super) fn display_key(key: &[Value]) -> String {
         Value::Integer(number) => number.to_string(),
         Value::Real(bits) => format!("{:?}", f64::from_bits(*bits)),
         Value::Text(text) => format!("'{}'", String::from_utf8_lossy(text).replace('\'', "''")),
-        Value::Blob(blob) => {
-            format!("x'{}'", blob.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
-        }
+        Value::Blob(blob) => format!("x'{}'", hex::encode(blob)),
     };
     let list = key.iter().map(literal).collect::<Vec<_>>().join(", ");
     if key.len() == 1 { list } else { format!("({list})") }

@@ -35,10 +35,8 @@ fn value() -> impl Strategy<Value = String> {
     prop_oneof![
         proptest::sample::select(TEXTS.to_vec()).prop_map(|text| format!("'{text}'")),
         "[ -&(-~é\n]{0,12}".prop_map(|text| format!("'{text}'")),
-        proptest::collection::vec(any::<u8>(), 0..6).prop_map(|bytes| {
-            let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-            format!("x'{hex}'")
-        }),
+        proptest::collection::vec(any::<u8>(), 0..6)
+            .prop_map(|bytes| { format!("x'{}'", hex::encode(bytes)) }),
         any::<i64>().prop_map(|n| n.to_string()),
         (-1000..1000i32).prop_map(|n| format!("{}", f64::from(n) / 8.0)),
         Just("NULL".to_owned()),
