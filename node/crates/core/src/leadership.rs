@@ -8,6 +8,7 @@
 //! gets the leadership back only from a faulty leader or on request, and keeps it despite the faults that come and go. So is
 //! a successor that has lost its election.
 
+use quire_node_util::backoff::doubled;
 use quire_raft::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -147,7 +148,7 @@ impl LeaderMonitor {
         };
         let dominant = busiest.filter(|(count, _)| is_window_over && count * 100 >= total * DOMINANT_SHARE);
         if is_unfit && now >= self.next_attempt {
-            (self.next_attempt, self.backoff) = (now + self.backoff, MAX_BACKOFF.min(2 * self.backoff));
+            (self.next_attempt, self.backoff) = (now + self.backoff, doubled(self.backoff, MAX_BACKOFF));
             return Some(Motive::Unfit { writer: busiest.map(|(_, node)| node) });
         }
         dominant.map(|(_, node)| Motive::Writes(node))

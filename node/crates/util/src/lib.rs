@@ -1,6 +1,7 @@
 //! Small helpers that the node's other crates share. None of them depends on Raft or on replicated databases.
 
 pub mod allocator;
+pub mod backoff;
 pub mod escape;
 pub mod extensions;
 pub mod files;

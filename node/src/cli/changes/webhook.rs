@@ -14,6 +14,7 @@ use super::position::Position;
 use anyhow::{Context as _, ensure};
 use quire_node_client::describe_error;
 use quire_node_server::webhook::{PostError, WebhookClient};
+use quire_node_util::backoff::doubled;
 use quire_node_util::text::hex;
 use ring::hmac;
 use serde_json::json;
@@ -130,7 +131,7 @@ impl Webhook {
                 }
             }
             sleep(backoff);
-            backoff = (2 * backoff).min(MAX_BACKOFF);
+            backoff = doubled(backoff, MAX_BACKOFF);
         }
         true
     }

@@ -5,6 +5,7 @@
 
 use crate::{COLD_CODES, has_code, with_causes};
 use object_store::{Error, Result};
+use quire_node_util::backoff::doubled;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -73,7 +74,7 @@ impl Retrier {
             }
             guard.get_or_insert_with(|| FailureGuard::new(&self.failures)).report(&error);
             sleep(backoff).await;
-            backoff = (2 * backoff).min(MAX_BACKOFF);
+            backoff = doubled(backoff, MAX_BACKOFF);
         }
     }
 

@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use quire_node_core::command::timestamp_of;
 use quire_node_core::lifecycle::Entrance;
+use quire_node_util::backoff::doubled;
 use quire_raft::Payload;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -50,7 +51,7 @@ pub async fn run(node: Weak<Node>) {
         if Instant::now() >= next {
             compare(&node, stored).await;
             next = Instant::now() + interval;
-            interval = (2 * interval).min(MAX_COMPARE_INTERVAL);
+            interval = doubled(interval, MAX_COMPARE_INTERVAL);
         }
         drop(node);
         sleep(STEP_POLL_INTERVAL).await;

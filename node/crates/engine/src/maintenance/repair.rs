@@ -17,6 +17,7 @@ use crate::node::Node;
 use crate::runtime::clock;
 use crate::transfer::{self, Purpose, TransferError};
 use quire_node_core::command::DbId;
+use quire_node_util::backoff::doubled;
 use quire_node_util::lock::lock;
 use quire_vfs::format::PageNo;
 use std::collections::{BTreeMap, BTreeSet};
@@ -168,7 +169,7 @@ async fn repair_one(node: &Arc<Node>, id: DbId) {
                 database.set_unrepaired(format!("not repaired yet: {remedy}"));
                 drop(database);
                 sleep(backoff).await;
-                backoff = (backoff * 2).min(MAX_BACKOFF);
+                backoff = doubled(backoff, MAX_BACKOFF);
             }
         }
     }

@@ -11,6 +11,7 @@ use crate::db::database::view::View;
 use quire_node_archive::format::chain::SNAPSHOT;
 use quire_node_archive::{ArchiveError, compaction};
 use quire_node_core::command::DbId;
+use quire_node_util::backoff::doubled;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -133,7 +134,7 @@ impl Uploader<'_> {
         if self.node.registry().contains(id) && previous.as_ref().is_none_or(|previous| previous.why != why) {
             warn!(database = name, "can't read the database for a snapshot: {why}");
         }
-        let backoff = previous.map_or(MIN_BACKOFF, |previous| (2 * previous.backoff).min(MAX_BACKOFF));
+        let backoff = previous.map_or(MIN_BACKOFF, |previous| doubled(previous.backoff, MAX_BACKOFF));
         let retry_at = Instant::now() + backoff;
         self.delayed.insert(id, DeferredSnapshot { name: name.to_owned(), retry_at, backoff, why });
     }

@@ -12,6 +12,7 @@ use crate::node::Node;
 use crate::node::archived::{ArchiveStatus, FinalUploadError, LeaderReport, ShutdownPhase};
 use quire_node_archive::ArchiveError;
 use quire_node_archive::store::{Archive, MANIFEST_REFRESH_INTERVAL, abort_unfinished};
+use quire_node_util::backoff::doubled;
 use quire_raft::{NodeId, ServerState};
 use std::sync::Arc;
 use std::time::Duration;
@@ -112,7 +113,7 @@ async fn maintain(node: Arc<Node>, url: String) {
         }
         // A stopping node has no time for a backoff.
         let _ = timeout(backoff, node.archive().wait_phase_change(&phase)).await;
-        backoff = (2 * backoff).min(MAX_BACKOFF);
+        backoff = doubled(backoff, MAX_BACKOFF);
     }
 }
 

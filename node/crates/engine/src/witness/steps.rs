@@ -11,6 +11,7 @@ use crate::node::Node;
 use futures_util::TryFutureExt as _;
 use quire_node_archive::store::witness::WitnessStore;
 use quire_node_core::witness::{StepResult, WitnessReading, WitnessStatus, WitnessStep};
+use quire_node_util::backoff::doubled;
 use quire_node_util::lock::lock;
 use quire_raft::LogPosition;
 use quire_vfs::fault;
@@ -49,7 +50,7 @@ pub(super) async fn run(node: &Node, store: &WitnessStore, state: &PairState) {
             membership.is_none() || matches!(state.result(membership), Some(WitnessStatus::Ready { .. }));
         let has_changed =
             timeout(if is_settled { CHECK_INTERVAL } else { backoff }, view.changed()).await.is_ok();
-        backoff = if is_settled || has_changed { MIN_BACKOFF } else { MAX_BACKOFF.min(2 * backoff) };
+        backoff = if is_settled || has_changed { MIN_BACKOFF } else { doubled(backoff, MAX_BACKOFF) };
     }
 }
 

@@ -21,6 +21,7 @@ use quire_node_engine::config::Config;
 use quire_node_engine::node::access::Access;
 use quire_node_engine::node::directory::{self, DataDirError};
 use quire_node_local::note;
+use quire_node_util::backoff::doubled;
 use quire_vfs::gate::address::SocketPath;
 use quire_vfs::shim::vfs::SOCKET;
 use std::ffi::OsString;
@@ -293,7 +294,7 @@ impl NodeProcess {
                         return anyhow!("the node has ended ({status}); its last log line says why");
                     }
                     note!("the node has ended ({status}), and is started again");
-                    self.backoff = (2 * self.backoff).min(MAX_RESTART_BACKOFF);
+                    self.backoff = doubled(self.backoff, MAX_RESTART_BACKOFF);
                 }
                 Node::Exited(at) => {
                     sleep_until(*at).await;

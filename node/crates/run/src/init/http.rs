@@ -14,6 +14,7 @@ use httparse::{EMPTY_HEADER, ParserConfig, Status};
 use quire_node_apps::printable;
 use quire_node_apps::probe::PROBE_TIMEOUT;
 use quire_node_local::note;
+use quire_node_util::backoff::doubled;
 use quire_node_util::lock::lock;
 use std::collections::HashMap;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
@@ -148,7 +149,7 @@ fn survey(address: SocketAddr, events: &Mutex<FileEvents>, stop: &Receiver<()>) 
         if stop.recv_timeout(interval) != Err(RecvTimeoutError::Timeout) {
             return service;
         }
-        interval = MAX_INTERVAL.min(interval * 2);
+        interval = doubled(interval, MAX_INTERVAL);
     }
 }
 

@@ -28,6 +28,7 @@ use quire_node_engine::config::Config;
 use quire_node_engine::runtime::clock::unix_millis;
 use quire_node_files as files;
 use quire_node_local::{ignore, note};
+use quire_node_util::backoff::doubled;
 use quire_vfs::gate::proto::MAX_REPORT;
 use quire_vfs::shim::vfs::SOCKET;
 use std::cell::Cell;
@@ -206,8 +207,8 @@ impl Sidecar<'_> {
                 Err(error) => return Err(error),
             };
             let is_repeated = failed && began.elapsed() < BACKOFF_RESET_UPTIME;
-            backoff = (if is_repeated { 2 * backoff } else { Duration::ZERO })
-                .clamp(MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF);
+            let last = if is_repeated { backoff } else { Duration::ZERO };
+            backoff = doubled(last, MAX_RESTART_BACKOFF).max(MIN_RESTART_BACKOFF);
             note!(
                 "the worker has ended ({}); it starts again while {} runs here",
                 printable(&reason),

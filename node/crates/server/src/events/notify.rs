@@ -14,6 +14,7 @@ use crate::webhook::{PostError, WebhookClient};
 use futures_util::FutureExt as _;
 use quire_node_engine::node::Node;
 use quire_node_engine::runtime::clock::{rfc3339, unix_millis};
+use quire_node_util::backoff::doubled;
 use quire_node_util::text::truncate;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -251,7 +252,7 @@ struct Retries {
 impl Retries {
     /// Records a failure, and returns the delay before the next attempt. `None` if the message is given up.
     fn record(&mut self, error: &PostError) -> Option<Duration> {
-        self.backoff = (2 * self.backoff).clamp(MIN_BACKOFF, MAX_BACKOFF);
+        self.backoff = doubled(self.backoff, MAX_BACKOFF).max(MIN_BACKOFF);
         let PostError::Status { status, retry_after } = *error else { return Some(self.backoff) };
         let is_temporary = status.is_server_error()
             || matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS)

@@ -12,6 +12,7 @@ use quire_node_core::command::{Command, DbId, timestamp_of};
 use quire_node_engine::db::database::Database;
 use quire_node_engine::db::storage::feed_watermark::FeedWatermark;
 use quire_node_engine::node::Node;
+use quire_node_util::backoff::doubled;
 use quire_raft::{Committed, Payload};
 use quire_vfs::fault;
 use quire_vfs::format::PageSize;
@@ -57,7 +58,7 @@ pub(crate) async fn run(node: Arc<Node>, feeds: Arc<Feeds>) {
         backoff = if began.elapsed() > BACKOFF_RESET_AFTER {
             MIN_RESTART_BACKOFF
         } else {
-            (2 * backoff).min(MAX_RESTART_BACKOFF)
+            doubled(backoff, MAX_RESTART_BACKOFF)
         };
     }
 }

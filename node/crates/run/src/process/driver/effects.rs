@@ -15,6 +15,7 @@ use quire_node_files as files;
 use quire_node_local::faults::{self, RaisedFault};
 use quire_node_local::note;
 use quire_node_proxy::AppLocation;
+use quire_node_util::backoff::doubled;
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
@@ -127,7 +128,7 @@ impl<'a> Driver<'a> {
                 AppEffect::AwaitHandover => self.wait_for(sleep(HANDOVER_DELAY)),
                 AppEffect::StartRound => {
                     let last = self.round.filter(|(length, end)| end.elapsed() < *length);
-                    let length = last.map_or(FIRST_ROUND, |(length, _)| MAX_ROUND.min(2 * length));
+                    let length = last.map_or(FIRST_ROUND, |(length, _)| doubled(length, MAX_ROUND));
                     (self.round, self.is_in_round) = (Some((length, Instant::now() + length)), true);
                 }
                 AppEffect::Close => self.wait_for(app.close()),
@@ -262,7 +263,7 @@ impl<'a> Driver<'a> {
             StartOutcome::NotSpawned => self.backoff = files::RETRY_BACKOFF,
             StartOutcome::FailedStart | StartOutcome::Crash => {
                 let last = if uptime >= BACKOFF_RESET_UPTIME { Duration::ZERO } else { self.backoff };
-                self.backoff = (2 * last).clamp(MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF);
+                self.backoff = doubled(last, MAX_RESTART_BACKOFF).max(MIN_RESTART_BACKOFF);
             }
         }
         let cause = match outcome {
