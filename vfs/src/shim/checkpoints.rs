@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 pub const READER_TIMEOUT: Duration = Duration::from_millis(100);
 /// The default of `PRAGMA wal_autocheckpoint`, in frames. Checkpoints of a shorter WAL always run.
 pub(super) const AUTOMATIC_FRAMES: u32 = 1000;
-pub(super) const RETRY_DELAY: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Who has requested a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,15 +69,21 @@ pub fn published_header(region0: &Region) -> Option<IndexHeader> {
 /// whether it has them.
 pub fn run(region0: &Region, timeout: Duration, mut request: impl FnMut() -> Result<(), Refusal>) -> bool {
     let Some(goal) = published_header(region0) else { return false };
-    let began = Instant::now();
-    loop {
+    let result = retry(timeout, || {
         // The wal-index has the result. A refusal is usually a reader's doing.
         let _ = request();
-        if wal_index::is_copied(region0, goal.salts, goal.max_frame) {
-            return true;
-        }
-        if began.elapsed() >= timeout {
-            return false;
+        if wal_index::is_copied(region0, goal.salts, goal.max_frame) { Ok(()) } else { Err(()) }
+    });
+    result.is_ok()
+}
+
+/// Repeats an attempt to checkpoint until it succeeds, or the timeout has passed. Returns the last result.
+pub(super) fn retry<E>(timeout: Duration, mut attempt: impl FnMut() -> Result<(), E>) -> Result<(), E> {
+    let began = Instant::now();
+    loop {
+        let result = attempt();
+        if result.is_ok() || began.elapsed() >= timeout {
+            return result;
         }
         std::thread::sleep(RETRY_DELAY);
     }

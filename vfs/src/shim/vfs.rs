@@ -22,7 +22,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The name of the node's socket in the database directory.
 pub const SOCKET: &str = "quire.sock";
@@ -299,15 +299,11 @@ pub fn reserve(request: &OpenRequest) -> Result<bool, OpenError> {
 /// a backup does: the app may copy the file next.
 pub fn checkpoint(database: &Path) {
     const READER_TIMEOUT: Duration = Duration::from_secs(1);
-    let began = Instant::now();
-    let why = loop {
-        match request_checkpoint(database) {
-            Ok(()) => return,
-            Err(refusal) if refusal.code == RefusalCode::NotFound => return,
-            Err(refusal) if began.elapsed() >= READER_TIMEOUT => break refusal,
-            Err(_) => std::thread::sleep(checkpoints::RETRY_DELAY),
-        }
-    };
+    let result = checkpoints::retry(READER_TIMEOUT, || match request_checkpoint(database) {
+        Err(refusal) if refusal.code == RefusalCode::NotFound => Ok(()),
+        result => result,
+    });
+    let Err(why) = result else { return };
     let path = database.display();
     report::log(&format!(
         "{path} was closed without a checkpoint, so a copy of that file may lack commits: {why}"
