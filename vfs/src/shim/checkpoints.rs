@@ -1,9 +1,12 @@
 //! Tells an app's own checkpoints from SQLite's automatic ones, and has the node run the former.
 //!
-//! Both kinds begin with the same lock. An automatic checkpoint directly follows a commit, once the WAL is long, and then follows
-//! each further one until the WAL restarts.
-//! The node lets the WAL grow far beyond SQLite's threshold, so running all of those would cost every
-//! commit several syncs. A request that isn't run gets `SQLITE_BUSY`.
+//! Both kinds begin with the same lock, CKPT. An automatic checkpoint directly follows a commit once the WAL is long, and
+//! then follows each further commit until the WAL restarts. The node lets the WAL grow far beyond SQLite's threshold, so
+//! running all of those would cost every commit several syncs.
+//!
+//! The first such request of a long WAL may still be the app's ([`Origin::Unknown`]). Even where the node doesn't run it,
+//! it gets the lock, so that a mode other than PASSIVE can go on to WRITE. The following ones ([`Origin::Automatic`]) get
+//! `SQLITE_BUSY`, unless a pragma is known to have made them.
 
 use crate::format::wal::Salts;
 use crate::format::wal_index::{self, IndexHeader, Region};
