@@ -1,7 +1,7 @@
 //! The file of a database at a point in time (`at=` in the URI). It is read-only and reported as immutable, so SQLite
 //! takes no locks and doesn't check for a journal.
 
-use super::connection::log;
+use super::error_log::log;
 use super::ffi::*;
 use super::file::{FILE_SIZE, guard};
 use super::vfs::QuireVfs;

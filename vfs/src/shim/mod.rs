@@ -20,6 +20,7 @@
 //! | `pages` | a transaction's pages, read back from the WAL piece by piece |
 //! | `private_wal`, `snapshot` | a pipelined connection's private WAL, and its snapshots of the shared files |
 //! | `writers` | keeps a handle from writing to two replicated databases at once |
+//! | `error_log` | writes to SQLite's error log |
 //! | [`report`] | error messages, for apps whose driver hides SQLite's error log |
 //! | [`host`] | safe access to a file of the host's VFS |
 //! | [`interrupts`] | repeats system calls that a signal has interrupted under a supervisor |
@@ -32,6 +33,7 @@ mod caller;
 pub mod checkpoints;
 pub mod connection;
 mod deferred;
+mod error_log;
 pub mod extension;
 pub mod ffi;
 pub mod file;

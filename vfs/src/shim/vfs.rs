@@ -2,13 +2,13 @@
 
 mod methods;
 
-use super::connection::{self, Connection};
+use super::connection::Connection;
 use super::ffi::*;
-use super::file::{self, Kind};
+use super::file::Kind;
 use super::host::{FileMemory, HostFile};
 use super::ordinary_open::OrdinaryOpen;
 use super::reads::{ParseError, ReadLevel, Reads, parse_switch, parse_token};
-use super::{checkpoints, deferred, historical, report};
+use super::{checkpoints, deferred, error_log, file, historical, report};
 use crate::format::PageSize;
 use crate::gate::Gate;
 pub use crate::gate::MARKER;
@@ -509,7 +509,7 @@ impl QuireVfs {
                 path.display(),
                 name.display()
             );
-            connection::log(&self.api, SQLITE_WARNING, &text);
+            error_log::log(&self.api, SQLITE_WARNING, &text);
         }
     }
 
@@ -531,7 +531,7 @@ impl QuireVfs {
     }
 
     fn fail_open(&self, request: &OpenRequest, why: &OpenError) -> c_int {
-        connection::log(&self.api, SQLITE_CANTOPEN, &format!("can't open {}: {why}", request.path.display()));
+        error_log::log(&self.api, SQLITE_CANTOPEN, &format!("can't open {}: {why}", request.path.display()));
         SQLITE_CANTOPEN
     }
 
@@ -565,7 +565,7 @@ impl QuireVfs {
             if code != SQLITE_OK
                 && let Err(error) = std::fs::File::open(&request.path)
             {
-                connection::log(&self.api, code, &access_error_message(&request.path, &error));
+                error_log::log(&self.api, code, &access_error_message(&request.path, &error));
             }
             if code == SQLITE_OK {
                 // The host's VFS falls back to read-only if it lacks write permission.
@@ -603,7 +603,7 @@ impl QuireVfs {
             }
             if kind == Kind::Main && host.version() < 2 {
                 host.close();
-                connection::log(&self.api, SQLITE_CANTOPEN, "the wrapped VFS does not support WAL mode here");
+                error_log::log(&self.api, SQLITE_CANTOPEN, "the wrapped VFS does not support WAL mode here");
                 return SQLITE_CANTOPEN;
             }
             if kind == Kind::Wal {
@@ -650,7 +650,7 @@ impl QuireVfs {
                     return self.host_open(name, file, flags, out);
                 }
                 Err(why) => {
-                    connection::log(&self.api, SQLITE_CANTOPEN, &why.to_string());
+                    error_log::log(&self.api, SQLITE_CANTOPEN, &why.to_string());
                     return SQLITE_CANTOPEN;
                 }
             };
@@ -696,7 +696,7 @@ impl QuireVfs {
                 return SQLITE_OK;
             }
             let text = format!("refused to delete {}", String::from_utf8_lossy(bytes));
-            connection::log(&self.api, SQLITE_IOERR_DELETE, &text);
+            error_log::log(&self.api, SQLITE_IOERR_DELETE, &text);
             return SQLITE_IOERR_DELETE;
         }
         // SAFETY: the host's VFS is registered. SQLite takes a missing method for success (`sqlite3OsDelete`).
@@ -727,7 +727,7 @@ impl QuireVfs {
             if code & 0xff == SQLITE_CANTOPEN
                 && let Err(error) = std::fs::symlink_metadata(path_of(name))
             {
-                connection::log(&self.api, SQLITE_CANTOPEN, &access_error_message(path_of(name), &error));
+                error_log::log(&self.api, SQLITE_CANTOPEN, &access_error_message(path_of(name), &error));
             }
             code
         }

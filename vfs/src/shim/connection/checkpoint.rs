@@ -11,7 +11,8 @@
 //! A pipelined connection checkpoints its private WAL, which proves nothing. So it gets CKPT only if the node's
 //! checkpoint is complete.
 
-use super::{Connection, Purpose};
+use super::Connection;
+use super::grant::Purpose;
 use crate::shim::caller::Caller;
 use crate::shim::checkpoints::{self, AUTOMATIC_FRAMES, Origin, READER_TIMEOUT};
 use crate::shim::ffi::*;

@@ -13,7 +13,8 @@
 //! transaction doesn't begin on undecided ones. Only the supervisor of an app with a claim confirms at the first step, as
 //! it can end that app ([`Connection::confirm_unchanged`]).
 
-use super::{Connection, Writer};
+use super::Connection;
+use super::grant::Writer;
 use crate::gate::Grant;
 use crate::gate::proto::Refusal;
 use crate::shim::caller::Caller;

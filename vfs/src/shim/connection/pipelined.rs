@@ -23,7 +23,9 @@
 //!    fail, the snapshot is *void*: an empty `COMMIT` fails, and so do open cursors. That `COMMIT` also needs the node's
 //!    confirmation (`empty_commit`).
 
-use super::{Connection, PendingReservation, UPGRADE_TIMEOUT, Writer, result_code};
+use super::Connection;
+use super::grant::{UPGRADE_TIMEOUT, Writer, result_code};
+use super::reservation::PendingReservation;
 use crate::capture::{Action, Capture, Commit};
 use crate::fault;
 use crate::format::transaction::TxnId;
