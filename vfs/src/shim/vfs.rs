@@ -1,132 +1,41 @@
 //! The VFS object: recognises replicated databases when they are opened, and passes all other files to the host's VFS.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | `registration` | registers the object with SQLite |
+//! | `methods` | its trampolines |
+//! | `uri` | turns a file's name into an [`OpenRequest`] |
+//! | `opener` | opens the database at its node |
+//! | `paths` | what a path stands for |
 
 mod methods;
+mod opener;
+mod paths;
+mod registration;
+mod uri;
+
+pub use crate::gate::MARKER;
+pub use opener::{
+    OpenError, OpenRequest, Opener, checkpoint, open_gate, request_checkpoint, reserve, socket_opener,
+};
+pub(crate) use paths::c_path;
+pub use paths::{EXTENSION, LINKS_VARIABLE, SOCKET, is_empty_file, is_uncreated, locate};
+pub use registration::{RegisterError, register};
 
 use super::connection::Connection;
 use super::ffi::*;
-use super::file::Kind;
+use super::file::{self, Kind};
 use super::host::{FileMemory, HostFile};
 use super::ordinary_open::OrdinaryOpen;
-use super::reads::{ParseError, ReadLevel, Reads, parse_switch, parse_token};
-use super::{checkpoints, deferred, error_log, file, historical, report};
-use crate::format::PageSize;
-use crate::gate::Gate;
-pub use crate::gate::MARKER;
-use crate::gate::client::{ClientError, SocketGate, claim, request_file};
-use crate::gate::historical::HistoricalGate;
-use crate::gate::lock::mark;
-use crate::gate::proto::{FileOperation, Hello, Refusal, RefusalCode};
+use super::reads::Reads;
+use super::{deferred, error_log, historical};
+use opener::{access_error_message, open_historical};
+use paths::{is_replicated, links, path_of};
 use std::collections::HashMap;
-use std::ffi::{CStr, CString, OsStr, c_char, c_int};
+use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::Duration;
-
-/// The name of the node's socket in the database directory.
-pub const SOCKET: &str = "quire.sock";
-/// The extension of a database file.
-pub const EXTENSION: &str = "db";
-/// The environment variable in which `quire run` lists the links to an app's databases, separated by colons.
-pub const LINKS_VARIABLE: &str = "QUIRE_LINKS";
-
-/// The options with which an app opens a main database file.
-#[derive(Clone, Debug, Default)]
-pub struct OpenRequest {
-    /// The file.
-    pub path: PathBuf,
-    /// URI parameter `node`.
-    pub node: Option<PathBuf>,
-    /// URI parameter `page_size`, for a database that is created.
-    pub page_size: Option<PageSize>,
-    /// The database may be created.
-    pub create: bool,
-    /// The database is opened read-only.
-    pub read_only: bool,
-    /// URI parameter `reads`.
-    pub reads: ReadLevel,
-    /// URI parameter `session`, or 0.
-    pub session: u64,
-    /// URI parameter `at`: the point in time to read.
-    pub at: Option<String>,
-    /// URI parameter `pipeline`.
-    pub pipeline: Option<bool>,
-    /// SQLite runs in a supervised program, where a `COMMIT` that writes nothing can't be made to fail.
-    pub is_supervised: bool,
-    /// Its supervisor confirms such a transaction at its end, and kills the program if that fails.
-    pub defers_confirmation: bool,
-}
-
-impl OpenRequest {
-    /// A request without options.
-    pub fn of(database: &Path) -> OpenRequest {
-        OpenRequest { path: database.to_owned(), ..OpenRequest::default() }
-    }
-}
-
-/// Creates the gate for a database that is being opened.
-pub type Opener = Box<dyn Fn(&OpenRequest) -> Result<Box<dyn Gate>, OpenError> + Send + Sync>;
-
-/// Why a replicated database can't be opened.
-#[derive(Debug, thiserror::Error)]
-pub enum OpenError {
-    /// The file is not called `NAME.db`.
-    #[error(
-        "{} is not a valid database name, which must be NAME.{EXTENSION}: open {}",
-        .0.display(),
-        .0.with_extension(EXTENSION).file_name().unwrap_or_default().display()
-    )]
-    InvalidName(PathBuf),
-    /// The database's directory can't be accessed.
-    #[error("{}", access_error_message(path, error))]
-    Access {
-        /// The directory.
-        path: PathBuf,
-        /// The underlying error.
-        error: std::io::Error,
-    },
-    /// The node is unreachable, or refused the open.
-    #[error(transparent)]
-    Node(#[from] ClientError),
-    /// No node listens in this directory, and none ever has.
-    #[error("{hint} ({error})")]
-    WrongDirectory {
-        /// The failure to connect.
-        error: ClientError,
-        /// Where to open the database instead.
-        hint: String,
-    },
-    /// No node listens on the socket that the app named, and none has ever used the directory.
-    #[error("{error} given by the URI parameter node or by QUIRE_SOCKET; {hint}")]
-    WrongSocket {
-        /// The failure to connect.
-        error: ClientError,
-        /// Where to open the database instead.
-        hint: String,
-    },
-    /// The node can't serve this point in time.
-    #[error("point-in-time read at {at}: {error}")]
-    PointInTime {
-        /// The URI parameter `at`.
-        at: String,
-        /// The node's refusal, or the failure to reach it.
-        error: ClientError,
-    },
-}
-
-/// Why a file name and its URI parameters are rejected before the node is contacted.
-#[derive(Debug, thiserror::Error)]
-enum UriError {
-    #[error("{}", report::replaced_link(.0))]
-    ReplacedLink(PathBuf),
-    #[error("{}: the URI parameter {} would bypass the WAL; remove it", path.display(), key.to_string_lossy())]
-    Forbidden { path: PathBuf, key: &'static CStr },
-    #[error("page_size={0}: must be a power of two from 512 to 65536")]
-    PageSize(String),
-    #[error("{}: {key}: {error}", path.display())]
-    Value { path: PathBuf, key: &'static str, error: ParseError },
-}
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// A registered VFS. Lives until the process ends, as SQLite keeps pointers into it. Early versions of this library
 /// read `host` from the struct of whichever copy was loaded first, so its offset must not change.
@@ -147,234 +56,6 @@ struct MainFile {
     /// The address of the name that `xOpen` got.
     name: usize,
     connection: Arc<Mutex<Connection>>,
-}
-
-/// Why the VFS can't be registered.
-#[derive(Debug, thiserror::Error)]
-pub enum RegisterError {
-    /// There is no VFS to wrap.
-    #[error("this SQLite has no default VFS")]
-    NoDefault,
-    /// `sqlite3_vfs_register` failed.
-    #[error("sqlite3_vfs_register failed with code {0}")]
-    Refused(c_int),
-}
-
-/// Registers the VFS `quire`, and with `make_default` also `quire-default` as the default VFS. Does
-/// nothing for a name that is registered already.
-///
-/// # Safety
-/// `api` must hold functions of one SQLite library, initialised and loaded until the process ends.
-pub unsafe fn register(api: Api, opener: Opener, make_default: bool) -> Result<(), RegisterError> {
-    // SAFETY: the caller vouches for `api`; names are C strings that live forever.
-    let is_registered = |name: &'static CStr| unsafe { !(api.vfs_find)(name.as_ptr()).is_null() };
-    let (has_quire, has_default) =
-        (is_registered(c"quire"), is_registered(c"quire-default") || !make_default);
-    if has_quire && has_default {
-        return Ok(());
-    }
-    // SAFETY: as above. SQLite never frees a VFS.
-    unsafe {
-        // Wrap the host's VFS, not `quire`: that may come from another build of this library, with different struct
-        // layouts.
-        let host = (api.vfs_find)(std::ptr::null());
-        if host.is_null() {
-            return Err(RegisterError::NoDefault);
-        }
-        let opener = Arc::new(opener);
-        if !has_quire {
-            register_one(api, host, opener.clone(), c"quire", false)?;
-        }
-        if !has_default {
-            register_one(api, host, opener, c"quire-default", true)?;
-        }
-        Ok(())
-    }
-}
-
-unsafe fn register_one(
-    api: Api,
-    host: *mut sqlite3_vfs,
-    opener: Arc<Opener>,
-    name: &'static CStr,
-    is_default: bool,
-) -> Result<(), RegisterError> {
-    let quire_vfs = Box::leak(Box::new(QuireVfs { api, host, opener, is_default, open: Mutex::default() }));
-    // SAFETY: `host` is a registered VFS, which SQLite never frees.
-    let vfs = Box::leak(Box::new(unsafe { methods::vfs_object(quire_vfs, name) }));
-    // SAFETY: the object lives forever.
-    match unsafe { (api.vfs_register)(vfs, c_int::from(is_default)) } {
-        SQLITE_OK => Ok(()),
-        code => Err(RegisterError::Refused(code)),
-    }
-}
-
-/// The opener that apps use. It finds the node's socket through the URI parameter `node`, the environment variable
-/// `QUIRE_SOCKET`, or the database's directory.
-pub fn socket_opener() -> Opener {
-    // PHP-FPM loads the extension, and then clears the environment of its workers.
-    let (claim, links) = (claim(), links());
-    Box::new(move |request| {
-        let gate = open_gate(request, std::process::id(), claim)?;
-        if links.is_some() && !OrdinaryOpen::is_any_running() {
-            mark(&request.path);
-        }
-        Ok(gate)
-    })
-}
-
-/// The links to the app's databases, if `quire run` started the app.
-fn links() -> Option<&'static [PathBuf]> {
-    static LINKS: OnceLock<Option<Vec<PathBuf>>> = OnceLock::new();
-    LINKS.get_or_init(|| Some(std::env::split_paths(&std::env::var_os(LINKS_VARIABLE)?).collect())).as_deref()
-}
-
-/// Opens a database's gate on behalf of the process `pid`, which may be another process, and under that process's
-/// `claim`.
-pub fn open_gate(request: &OpenRequest, pid: u32, claim: Option<u64>) -> Result<Box<dyn Gate>, OpenError> {
-    let (directory, socket, hello) = address(request, pid)?;
-    let is_named = named_socket(request).is_some();
-    let gate = SocketGate::open_with_retry(socket, request.path.clone(), hello, claim).map_err(|error| {
-        match directory_hint(&request.path, &directory).filter(|_| error.is_unconnected()) {
-            Some(hint) if is_named => OpenError::WrongSocket { error, hint },
-            Some(hint) => OpenError::WrongDirectory { error, hint },
-            None => OpenError::Node(error),
-        }
-    })?;
-    Ok(Box::new(gate))
-}
-
-/// The directory of a database, its node's socket, and the message that opens it.
-fn address(request: &OpenRequest, pid: u32) -> Result<(PathBuf, PathBuf, Hello), OpenError> {
-    let (directory, name) = locate(&request.path)?;
-    let metadata = std::fs::metadata(&directory)
-        .map_err(|error| OpenError::Access { path: directory.clone(), error })?;
-    let socket = named_socket(request).unwrap_or_else(|| directory.join(SOCKET));
-    let hello = Hello {
-        create: request.create,
-        read_only: request.read_only,
-        pid,
-        page_size: request.page_size,
-        directory: (metadata.dev(), metadata.ino()),
-        name,
-        can_pipeline: !request.read_only,
-        can_confirm: !request.is_supervised,
-        defers_confirmation: request.defers_confirmation,
-    };
-    Ok((directory, socket, hello))
-}
-
-fn request_operation(request: &OpenRequest, operation: FileOperation) -> Result<(), OpenError> {
-    let (_, socket, hello) = address(request, std::process::id())?;
-    Ok(request_file(&socket, operation, Hello { create: false, ..hello })?)
-}
-
-/// Whether a database's file is missing or empty, and the node has no side file for it.
-pub fn is_uncreated(database: &Path) -> bool {
-    let has_content = database.metadata().is_ok_and(|found| found.len() > 0 || !found.is_file());
-    !has_content && !database.with_extension("db-quire").exists()
-}
-
-/// Whether an empty file stands for a database that doesn't exist yet. As in SQLite, any open accepts such a file, and
-/// creates the database.
-pub fn is_empty_file(database: &Path) -> bool {
-    is_uncreated(database) && database.exists()
-}
-
-/// Has the node put an empty file at the path of a database, unless the cluster has that database. Returns whether the
-/// file is there. Many apps create their tables only if the file's size is 0.
-pub fn reserve(request: &OpenRequest) -> Result<bool, OpenError> {
-    let database = &request.path;
-    match is_uncreated(database).then(|| request_operation(request, FileOperation::Reserve)) {
-        Some(Err(OpenError::Node(ClientError::Refused(refusal)))) => match refusal.code {
-            RefusalCode::NotFound => Ok(is_empty_file(database)),
-            _ => Err(ClientError::Refused(refusal).into()),
-        },
-        // An ordinary open waits for a node that is down, and explains other errors.
-        _ => Ok(false),
-    }
-}
-
-/// Waits until a database's file has all commits. Called when an app closes a database that it has written entirely, as
-/// a backup does: the app may copy the file next.
-pub fn checkpoint(database: &Path) {
-    const READER_TIMEOUT: Duration = Duration::from_secs(1);
-    let result = checkpoints::retry(READER_TIMEOUT, || match request_checkpoint(database) {
-        Err(refusal) if refusal.code == RefusalCode::NotFound => Ok(()),
-        result => result,
-    });
-    let Err(why) = result else { return };
-    let path = database.display();
-    report::log(&format!(
-        "{path} was closed without a checkpoint, so a copy of that file may lack commits: {why}"
-    ));
-}
-
-/// Has the node try once to copy all commits into a database's file.
-pub fn request_checkpoint(database: &Path) -> Result<(), Refusal> {
-    request_operation(&OpenRequest::of(database), FileOperation::Checkpoint).map_err(|error| match error {
-        OpenError::Node(ClientError::Refused(refusal)) => refusal,
-        other => Refusal::new(RefusalCode::Unavailable, other.to_string()),
-    })
-}
-
-/// The socket given by the URI parameter `node` or by `QUIRE_SOCKET`, if any.
-fn named_socket(request: &OpenRequest) -> Option<PathBuf> {
-    let variable = || std::env::var_os("QUIRE_SOCKET").filter(|s| !s.is_empty()).map(PathBuf::from);
-    request.node.clone().or_else(variable)
-}
-
-/// Opens a database as of a point in time. The database may have been dropped since.
-fn open_historical(request: &OpenRequest, at: &str) -> Result<HistoricalGate, OpenError> {
-    let (directory, name) = locate(&request.path)?;
-    let socket = named_socket(request).unwrap_or_else(|| directory.join(SOCKET));
-    HistoricalGate::open(socket, name, at)
-        .map_err(|error| OpenError::PointInTime { at: at.to_owned(), error })
-}
-
-/// Explains why a directory or a file can't be read, with the remedy.
-fn access_error_message(path: &Path, error: &std::io::Error) -> String {
-    let path = path.display();
-    match error.kind() {
-        std::io::ErrorKind::PermissionDenied => format!(
-            "this user may not access {path}: {error}; if it belongs to a node, run the app as the node's user, or as a \
-             member of the group that its --socket-group names"
-        ),
-        _ => format!("can't access {path}: {error}; a node's databases are in db/ of its --data-dir"),
-    }
-}
-
-/// Explains where the database has to be opened, if no node has ever used this directory.
-fn directory_hint(path: &Path, directory: &Path) -> Option<String> {
-    if directory.join(MARKER).is_file() {
-        return None;
-    }
-    let inner = directory.join("db");
-    let name = path.file_name()?;
-    Some(match inner.join(MARKER).is_file() {
-        true => {
-            format!("this node's databases are in {}: open {}", inner.display(), inner.join(name).display())
-        }
-        false => format!(
-            "{} is not a node's database directory: open DIR/db/{}, where DIR is a node's --data-dir",
-            directory.display(),
-            name.display()
-        ),
-    })
-}
-
-/// Splits a database path into its directory and the database's name.
-pub fn locate(path: &Path) -> Result<(PathBuf, String), OpenError> {
-    let refused = || OpenError::InvalidName(path.to_owned());
-    let name = path.file_stem().and_then(OsStr::to_str).ok_or_else(refused)?;
-    if path.extension() != Some(OsStr::new(EXTENSION)) {
-        return Err(refused());
-    }
-    let directory = match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent.to_owned(),
-        _ => PathBuf::from("."),
-    };
-    Ok((directory, name.to_owned()))
 }
 
 impl QuireVfs {
@@ -415,84 +96,6 @@ impl QuireVfs {
             }
         }
         open.get(&file::last_locked()).filter(has_path).cloned()
-    }
-
-    /// Parses the URI parameters of a main file. Returns `None` if the file is not replicated.
-    ///
-    /// # Safety
-    /// `name` must be a file name that SQLite passed to `xOpen`.
-    unsafe fn parse_request(
-        &self,
-        name: *const c_char,
-        flags: c_int,
-    ) -> Result<Option<OpenRequest>, UriError> {
-        // SAFETY: as the caller vouches.
-        let path = unsafe { path_of(name) }.to_owned();
-        // This comes first, as a VFS above this one may pass a plain string, without room for parameters.
-        if self.is_default && !is_replicated(&path) {
-            // If the link were still there, SQLite would have resolved it to the database's real path.
-            let is_replaced =
-                flags & SQLITE_OPEN_READONLY == 0 && links().is_some_and(|links| links.contains(&path));
-            return if is_replaced { Err(UriError::ReplacedLink(path)) } else { Ok(None) };
-        }
-        // SAFETY: as the caller vouches; parameters are C strings, or null if absent.
-        let (node, page_size, reads, session, at, pipeline, cache, forbidden) = unsafe {
-            let parameter = |key: &CStr| {
-                let value = (self.api.uri_parameter)(name, key.as_ptr());
-                (!value.is_null()).then(|| CStr::from_ptr(value))
-            };
-            let node = parameter(c"node").map(|v| PathBuf::from(OsStr::from_bytes(v.to_bytes())));
-            let forbidden = [c"immutable", c"nolock"].into_iter().find(|key| {
-                parameter(key).is_some_and(|v| !matches!(v.to_bytes(), b"0" | b"no" | b"off" | b"false"))
-            });
-            let text = |key| parameter(key).map(CStr::to_string_lossy);
-            let at = text(c"at").map(|at| at.into_owned());
-            (
-                node,
-                parameter(c"page_size"),
-                text(c"reads"),
-                text(c"session"),
-                at,
-                text(c"pipeline"),
-                text(c"cache"),
-                forbidden,
-            )
-        };
-        if let Some(key) = forbidden {
-            return Err(UriError::Forbidden { path, key });
-        }
-        let page_size = match page_size {
-            None => None,
-            Some(text) => {
-                let text = text.to_string_lossy();
-                let size = text.parse().ok().and_then(PageSize::new);
-                Some(size.ok_or_else(|| UriError::PageSize(text.into_owned()))?)
-            }
-        };
-        let invalid = |key, error| UriError::Value { path: path.clone(), key, error };
-        let reads = reads.map_or(Ok(ReadLevel::Local), |text| text.parse());
-        let reads = reads.map_err(|error| invalid("reads", error))?;
-        let session = session.map_or(Ok(0), |text| parse_token(&text));
-        let session = session.map_err(|error| invalid("session", error))?;
-        let pipeline = pipeline.map(|text| parse_switch(&text)).transpose();
-        let pipeline = pipeline.map_err(|error| invalid("pipeline", error))?;
-        // Handles that open later would find undecided pages in the shared cache.
-        let pipeline = if cache.as_deref() == Some("shared") { Some(false) } else { pipeline };
-        let create = flags & SQLITE_OPEN_CREATE != 0 || is_empty_file(&path);
-        let read_only = flags & SQLITE_OPEN_READONLY != 0;
-        Ok(Some(OpenRequest {
-            path,
-            node,
-            page_size,
-            create,
-            read_only,
-            reads,
-            session,
-            at,
-            pipeline,
-            is_supervised: false,
-            defers_confirmation: false,
-        }))
     }
 
     /// Warns that a file in a node's directory is not replicated, because its name doesn't end in `.db`.
@@ -744,24 +347,4 @@ fn log_if_replaced(connection: &Connection, database: &Path) -> bool {
         connection.log(SQLITE_CANTOPEN, &text);
     }
     is_replaced
-}
-
-/// Whether a path names a `.db` file in a node's database directory. The node need not be running.
-fn is_replicated(path: &Path) -> bool {
-    path.extension() == Some(OsStr::new(EXTENSION))
-        && path.parent().is_some_and(|directory| directory.join(MARKER).is_file())
-}
-
-/// The path in a file name.
-///
-/// # Safety
-/// `name` must be a C string that stays unchanged for `'a`.
-unsafe fn path_of<'a>(name: *const c_char) -> &'a Path {
-    // SAFETY: as the caller vouches.
-    Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(name) }.to_bytes()))
-}
-
-/// Converts a path to a C string.
-pub(crate) fn c_path(path: &Path) -> Option<CString> {
-    CString::new(path.as_os_str().as_bytes()).ok()
 }
