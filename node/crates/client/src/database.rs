@@ -35,7 +35,7 @@ pub struct DatabaseList {
     #[serde(rename = "default")]
     pub setting: Option<String>,
     /// The node's choice. Nodes up to 0.3.0 and archives make none, so their rule is applied here.
-    pub(crate) chosen: Option<String>,
+    pub chosen: Option<String>,
     /// Whether the node couldn't catch up, so that it may lack databases or the setting.
     #[serde(default, rename = "stale")]
     pub is_stale: bool,

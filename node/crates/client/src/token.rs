@@ -26,8 +26,10 @@ const MAX_PROOF_BYTES: u64 = 64 << 10;
 
 /// The token, and the URL that it may be sent to.
 pub struct Login {
-    pub(crate) base: String,
-    pub(crate) token: String,
+    /// The URL of the node that has proved to know the token.
+    pub base: String,
+    /// The secret itself.
+    pub token: String,
 }
 
 /// What the clients of one command know about their cluster's token.
