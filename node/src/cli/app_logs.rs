@@ -32,7 +32,7 @@ pub(super) fn run(args: &AppLogsArgs) -> anyhow::Result<()> {
     ensure!(
         !runs.is_empty(),
         "no output of {} is kept; `quire status` lists the apps, workers and jobs. A node that restarts forgets the \
-         output of processes that have ended, and a `quire run` of 0.6.0 or earlier keeps none: see that machine's log",
+         output of processes that have ended: see that machine's log",
         printable(&args.app)
     );
     Ok(())

@@ -220,11 +220,7 @@ pub(super) fn verify(
 /// Requests a new snapshot of a database, and returns a sentence with the result.
 fn request_repair(flags: &ClientArgs, name: &str) -> String {
     match Client::with(flags).and_then(|client| client.post(&format!("/verify?damaged={name}"))) {
-        Ok(response) if response["repairing"] == name => {
-            ". The leader uploads a new snapshot; verify again after that".into()
-        }
-        // Versions up to 0.4.0 ignore the parameter.
-        Ok(_) => ". Upgrade the nodes and verify again, to have the leader upload a new snapshot".into(),
+        Ok(_) => ". The leader uploads a new snapshot; verify again after that".into(),
         Err(why) => format!(". No new snapshot could be requested: {why:#}"),
     }
 }

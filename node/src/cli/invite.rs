@@ -88,7 +88,6 @@ pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
 /// The flags that protect a node's HTTP like that of the contacted node, each after a space.
 fn protection_flags(http: &Value) -> String {
     let (tls, is_https) = (&http["tls"], http["tls"]["enabled"] == "true");
-    // Earlier versions don't report the paths.
     let flags = [
         (http["auth"] == "enabled", "--auth", http["auth_file"].as_str().unwrap_or("users.json")),
         (is_https, "--http-cert", tls["cert_file"].as_str().unwrap_or("cert.pem")),

@@ -33,7 +33,6 @@ pub(crate) mod passwd;
 mod process_1;
 mod ready;
 pub(crate) mod recover;
-mod released;
 pub(crate) mod restore;
 mod revert;
 pub(crate) mod run;

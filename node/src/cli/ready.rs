@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 /// Timeout of `/readyz`, which waits two seconds for a quorum.
-pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Prints the checks, and fails unless all have passed.
 pub(super) fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {

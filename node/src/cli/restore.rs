@@ -67,7 +67,7 @@ fn reads_archive(args: &RestoreArgs) -> anyhow::Result<bool> {
     else {
         return Ok(true);
     };
-    // Don't guess: reading the file and writing it would each overwrite data, and earlier versions chose differently.
+    // Don't guess: reading the file and writing it would each overwrite data.
     ensure!(
         !args.force && input != Path::new("-"),
         "QUIRE_ARCHIVE is set, so {0} could be the input or the output; nothing was changed. To write it from the archive, \

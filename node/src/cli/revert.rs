@@ -10,7 +10,7 @@ use anyhow::ensure;
 use quire_node_client::download::{BackupTarget, download};
 use quire_node_client::query::{escape, tables};
 use quire_node_client::upload::{StableFile, load};
-use quire_node_client::{Client, LOAD_TIMEOUT, StatusError, database, list, text};
+use quire_node_client::{Client, LOAD_TIMEOUT, database, list, text};
 use quire_node_terminal::progress::spinner;
 use quire_node_terminal::{confirm, time};
 use quire_node_util::name::FILES_SUFFIX;
@@ -48,10 +48,6 @@ pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
         match client.post_long(&path) {
             Ok(plan) => {
                 Ok(list(&plan["notes"]).map(|note| format!("Note: {}\n", line(text(note)))).collect())
-            }
-            // Older nodes lack the route.
-            Err(error) if error.downcast_ref::<StatusError>().is_some_and(|error| error.status == 404) => {
-                Ok(String::new())
             }
             Err(error) => Err(explain_refusal(error)),
         }

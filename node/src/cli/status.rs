@@ -3,18 +3,14 @@
 mod apps;
 mod jobs;
 
-use super::ready::READY_TIMEOUT;
-use super::released;
 use crate::args::ClientArgs;
 use anyhow::Context as _;
 use quire_node_apps::printable;
-use quire_node_client::{Client, error_message};
-use quire_node_engine::cluster::report::MemberReport;
+use quire_node_client::Client;
 use quire_node_engine::node::archived::ArchiveStatus;
 use quire_node_engine::runtime::clock;
-use quire_node_server::health::readiness::lacks_leader;
 use quire_node_server::health::responses::{Member, MemberList, StoreStatus, label_of};
-use quire_node_server::health::{self, Finding, HealthVerdict, RaftView, Severity};
+use quire_node_server::health::{Finding, HealthVerdict, Severity};
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 use std::process::ExitCode;
@@ -32,11 +28,7 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
     let malformed = || format!("{}: malformed status", client.address());
     let store = StoreStatus::deserialize(&status["store"]).with_context(malformed)?;
     let list = client.get("/nodes?nonvoters&ver=2&details")?;
-    let mut list = MemberList::deserialize(list).with_context(malformed)?;
-    if list.verdict.is_none() {
-        list = assess_for_earlier_version(&client, &status, &store, list.nodes);
-    }
-    let MemberList { nodes, apps, jobs, verdict } = list;
+    let MemberList { nodes, apps, jobs, verdict } = MemberList::deserialize(list).with_context(malformed)?;
     let verdict = verdict.with_context(malformed)?;
     let faults = || verdict.findings.iter().filter(|finding| finding.level > Severity::Warning);
     let (healthy, archive_healthy) = (faults().all(Finding::is_archive), !faults().any(Finding::is_archive));
@@ -67,36 +59,6 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Computes the verdict in place of a node that can't, as during an upgrade.
-fn assess_for_earlier_version(
-    client: &Client,
-    status: &Value,
-    store: &StoreStatus,
-    mut nodes: Vec<Member>,
-) -> MemberList {
-    // The first release has no details, but its status has the same keys.
-    if let Some(own) = nodes.iter_mut().find(|node| node.id == store.node_id && node.details.is_none()) {
-        own.details = MemberReport::deserialize(&status["store"]).ok();
-    }
-    let ready = client.fetch("/readyz", READY_TIMEOUT).map(error_message);
-    let view = RaftView {
-        is_confirmed: nodes.iter().any(|node| node.leader) && ready.is_ok_and(|it| !lacks_leader(&it)),
-        intended_voters: 0,
-        not_serving: (store.removed.as_ref().map(|why| format!("is out of service: {why}")))
-            .or_else(|| Some(format!("has no cluster yet: {}", store.restoring.as_ref()?))),
-        change: store.membership_change.clone(),
-        ..RaftView::default()
-    };
-    let needs_http = nodes.iter().any(released::has_closed_http_port);
-    let mut list = health::assess(&view, nodes);
-    if let Some(verdict) = list.verdict.as_mut().filter(|_| needs_http) {
-        verdict
-            .summary
-            .insert_str(0, "according to an earlier version, which counts a closed HTTP port as down: ");
-    }
-    list
-}
-
 fn print_verdict(verdict: &HealthVerdict) {
     println!("{}", printable(&verdict.summary));
     // The summary has the worst finding, unless that is only a hint, or too long.
@@ -112,12 +74,11 @@ fn print_members(nodes: &[Member]) {
     let mut rows =
         vec![["name", "id", "role", "version", "http", "raft", "lag", "reachable"].map(String::from)];
     for node in nodes {
-        let unknown = if node.reachable { "earlier" } else { "-" };
         let row = [
             node.name.as_deref().unwrap_or("-"),
             &node.id,
             node.role(),
-            node.profile.as_ref().map_or(unknown, |profile| &profile.version),
+            node.profile.as_ref().map_or("-", |profile| &profile.version),
             node.api_addr.trim_start_matches("http://"),
             &node.addr,
             &node.lag.map_or("-".into(), |lag| lag.to_string()),

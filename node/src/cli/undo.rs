@@ -95,11 +95,8 @@ fn outcome(response: &Value) -> String {
         let [rows, kept] = ["rows", "kept"].map(|key| table[key].as_u64().unwrap_or_default());
         let skipped = if kept > 0 { format!(", {} skipped", count(kept, "row")) } else { String::new() };
         out += &format!("  {}: {} reverted{skipped}\n", line(text(&table["table"])), count(rows, "row"));
-        // Older nodes give no reasons.
-        let skipped_rows: Vec<(&Value, &str)> = match table["skipped"].as_array() {
-            Some(rows) => rows.iter().map(|row| (&row["key"], text(&row["reason"]))).collect(),
-            None => list(&table["kept_keys"]).map(|key| (key, "it has changed since")).collect(),
-        };
+        let skipped_rows =
+            Vec::from_iter(list(&table["skipped"]).map(|row| (&row["key"], text(&row["reason"]))));
         for (key, reason) in &skipped_rows {
             let key = key.as_array().map_or("a row".into(), |key| {
                 format!("key {}", key.iter().map(text).collect::<Vec<_>>().join(", "))
@@ -122,10 +119,11 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn skipped_rows_and_notes_are_listed_for_nodes_of_any_version() {
-        let old = json!({ "tables": [{ "table": "t", "rows": 1, "kept": 2, "kept_keys": [["7", "a"]] }] });
+    fn skipped_rows_and_notes_are_listed() {
+        let skipped = json!([{ "key": ["7", "a"], "reason": "it has changed since" }]);
+        let response = json!({ "tables": [{ "table": "t", "rows": 1, "kept": 2, "skipped": skipped }] });
         let expected = "  t: 1 row reverted, 2 rows skipped\n    skipped key 7, a: it has changed since\n    … and 1 more skipped row\n";
-        assert_eq!(outcome(&old), expected);
+        assert_eq!(outcome(&response), expected);
         let skipped = json!([{ "key": ["\u{1b}[2J"], "reason": "its key\nis in use" }, { "key": null, "reason": "gone" }]);
         let table = json!({ "table": "t", "rows": 0, "kept": 2, "kept_keys": [], "skipped": skipped });
         let text = outcome(&json!({ "tables": [table], "notes": ["index i is recreated"] }));

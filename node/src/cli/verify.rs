@@ -1,7 +1,6 @@
 //! `quire verify`: requests every node's checksums at one entry of the log, and compares them.
 
 use super::archive::ArchiveFaults;
-use super::released;
 use crate::args::VerifyArgs;
 use anyhow::{Context as _, bail};
 use quire_node_client::{Client, list, text};
@@ -88,12 +87,7 @@ fn verify_with(client: &Client, files: bool, scrub: bool, timeout: Duration) -> 
     let deadline = Instant::now() + timeout;
     loop {
         let report = verify_once(client, files, scrub, timeout)?;
-        let is_compared = |result: &Value| {
-            // Nodes up to 0.3.0 send only the text.
-            result["error"].as_str().is_some_and(|why| {
-                result["comparing"].as_bool().unwrap_or_else(|| released::is_comparing(why))
-            })
-        };
+        let is_compared = |result: &Value| result["error"].is_string() && result["comparing"] == true;
         let lacks_results = report.was_skipped || report.databases.values().flatten().any(is_compared);
         if !lacks_results || Instant::now() >= deadline {
             return Ok(report);
@@ -187,8 +181,8 @@ fn fetch_result(client: &Client, id: u64, index: u64, deadline: Instant) -> anyh
     }
 }
 
-/// Has the client's node fetch a member's result over QUIC. Tries the member's HTTP address if that fails, as it does with
-/// the first release. Another node may listen there, such as the client's at 127.0.0.1.
+/// Has the client's node fetch a member's result over QUIC. Tries the member's HTTP address if that fails.
+/// Another node may listen there, such as the client's at 127.0.0.1.
 fn fetch_once(client: &Client, id: u64, index: u64) -> anyhow::Result<Value> {
     let relayed = client.get(&format!("/verify?index={index}&nodes&node={id}"))?;
     let relayed = list(&relayed["nodes"]).find(|result| result["node_id"] == id);

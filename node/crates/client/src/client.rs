@@ -6,6 +6,7 @@ use anyhow::{Context as _, anyhow, bail};
 use quire_node_server::api::server::certificates;
 use quire_node_server::api::token::{ACCEPTS_TOKEN, TOKEN_USER};
 use quire_node_server::sql::json::base64;
+use quire_vfs::gate::proto::{Counterpart, ProductVersion};
 use serde_json::Value;
 use std::io::{ErrorKind, Read};
 use std::sync::Arc;
@@ -136,6 +137,10 @@ impl Client {
         mut send: impl FnMut(RequestBuilder<B>) -> Result<Response, ureq::Error>,
     ) -> Result<Response, ureq::Error> {
         let to = |base: &str| method(&self.agent, format!("{base}{path}"));
+        let mut send = |request: RequestBuilder<B>| {
+            let is_read = request.method_ref().is_some_and(|method| method.is_safe());
+            check_version(send(request)?, is_read)
+        };
         if let Some(value) = &self.authorization {
             return send(to(&self.base).header("Authorization", value));
         }
@@ -290,7 +295,7 @@ impl Client {
         let mut response = response.map_err(|error| self.unreachable(&error))?;
         let status = response.status();
         if !status.is_success() {
-            // Earlier versions don't say why they reject a user.
+            // rqlite and proxies don't say why they reject a user.
             let denied = response.headers().get("x-quire-denied").and_then(|why| why.to_str().ok());
             let denied = denied.unwrap_or("wrong password, or the user lacks a permission").to_owned();
             let is_from_node = version_of(&response).is_some();
@@ -299,7 +304,7 @@ impl Client {
                 401 if self.authorization.is_some() => format!("{base}: {denied}; check --user"),
                 401 => self.unauthorized_message(),
                 429 => format!("{base} has received too many wrong passwords; try again in a few seconds"),
-                // Only a released node can lack a path.
+                // The previous release may lack a path.
                 404 if why == "there is no such path" => {
                     format!("{base}: {why}; the node runs an earlier version than this command: upgrade it")
                 }
@@ -329,7 +334,9 @@ impl Client {
     }
 
     fn unreachable(&self, error: &ureq::Error) -> anyhow::Error {
-        if matches!(tls_error(error), Some(rustls::Error::InvalidCertificate(_))) {
+        if matches!(error, ureq::Error::Other(_))
+            || matches!(tls_error(error), Some(rustls::Error::InvalidCertificate(_)))
+        {
             return anyhow!("{}: {}", self.base, describe_error(error));
         }
         let hint = match error {
@@ -379,6 +386,18 @@ pub fn list(value: &Value) -> impl Iterator<Item = &Value> {
 /// The version that a node, or rqlite, puts into each response.
 pub fn version_of(response: &Response) -> Option<&str> {
     response.headers().get("x-rqlite-version")?.to_str().ok()
+}
+
+/// Refuses the response of a node that is too old, as that may have ignored a parameter. rqlite's responses pass.
+fn check_version(response: Response, is_read: bool) -> Result<Response, ureq::Error> {
+    let Some((_, version)) = version_of(&response).and_then(|header| header.split_once("-quire-")) else {
+        return Ok(response);
+    };
+    match Counterpart::Node.check(ProductVersion::parse(version)) {
+        Ok(()) => Ok(response),
+        Err(why) if is_read => Err(ureq::Error::Other(why.into())),
+        Err(why) => Err(ureq::Error::Other(format!("{why}. It may have carried this request out").into())),
+    }
 }
 
 /// Adds advice to an error if its status is 409.
@@ -435,6 +454,7 @@ pub fn describe_error(error: &ureq::Error) -> String {
         },
         // An HTTPS listener responds to plain HTTP with bytes that are not HTTP.
         ureq::Error::Protocol(why) => format!("{why}; if the node uses HTTPS, give https://HOST:PORT"),
+        ureq::Error::Other(why) => why.to_string(),
         error => error.to_string(),
     }
 }
@@ -556,5 +576,20 @@ mod tests {
         assert_eq!(members(&json!({ "nodes": [node.clone()] })), std::slice::from_ref(&node));
         assert_eq!(members(&json!({ "1": { "api_addr": "http://a:1" } })), [node]);
         assert!(members(&json!(null)).is_empty());
+    }
+
+    #[test]
+    fn only_a_node_before_the_previous_release_is_refused() {
+        let check = |version: &str, is_read| {
+            let response = ureq::http::Response::builder().header("x-rqlite-version", version);
+            let checked = check_version(response.body(ureq::Body::builder().data("")).unwrap(), is_read);
+            checked.err().map(|error| Client::new("h:1").unreachable(&error).to_string())
+        };
+        assert_eq!((check("v10.0.0-quire-0.7.0", true), check("v8.36.0", true)), (None, None));
+        for is_read in [true, false] {
+            let why = check("v10.0.0-quire-0.6.0", is_read).unwrap();
+            assert!(why.starts_with("http://h:1: the node is too old (0.6.0)"), "{why}");
+            assert_eq!(why.contains("may have carried"), !is_read, "{why}");
+        }
     }
 }

@@ -34,7 +34,7 @@ pub struct DatabaseList {
     /// The setting `default-db`.
     #[serde(rename = "default")]
     pub setting: Option<String>,
-    /// The node's choice. Nodes up to 0.3.0 and archives make none, so their rule is applied here.
+    /// The node's choice. An archive makes none, so the same rule is applied here.
     pub chosen: Option<String>,
     /// Whether the node couldn't catch up, so that it may lack databases or the setting.
     #[serde(default, rename = "stale")]
@@ -173,7 +173,7 @@ pub fn is_denied_by_proxy(error: &anyhow::Error) -> bool {
 }
 
 /// Like `choose`, for a command that overwrites the database if `force` is set. Without a confirmation prompt, a
-/// database other than `main` must be named: in earlier versions, a script without `--db` overwrote `main`.
+/// database other than `main` must be named: a script must not overwrite what has become the default since it was written.
 pub fn choose_to_load(
     client: &Client,
     given: Option<&str>,
@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_node_chooses_unless_it_is_too_old() {
+    fn the_choice_of_the_node_precedes_the_rule() {
         let choice = |listing| Some(DatabaseList::parse(Ok(listing)).ok()?.choice().ok()?.to_owned());
         let named = |names: &[&str]| Vec::from_iter(names.iter().map(|name| json!({ "name": name })));
         for (listing, expected) in [

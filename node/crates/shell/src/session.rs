@@ -708,7 +708,6 @@ impl ShellSession {
 /// The message of a response. Fails if the transaction is still running a statement, and so remains usable.
 fn check_not_busy(response: Response<Body>) -> Result<String, ShellError> {
     let (why, body) = error_and_body(response);
-    // Nodes up to 0.3.0 send only the text.
-    let is_busy = body["code"] == TransactionError::Busy.code() || why == "the transaction is at work";
+    let is_busy = body["code"] == TransactionError::Busy.code();
     if is_busy { Err(ShellError::Message(why)) } else { Ok(why) }
 }

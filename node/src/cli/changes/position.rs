@@ -1,12 +1,10 @@
 //! The position of a webhook, in a replicated table, so that the command can continue on any node:
 //! `webhook(database, target, position)` in the database `changes`. `webhook_epoch(database, target, epoch)` records
-//! the epoch that the position belongs to; it is a separate table, as earlier versions insert into `webhook` without
-//! naming columns.
+//! the epoch that the position belongs to; a position that an earlier version has stored has none.
 //!
 //! `webhook_name(database, name, target)` maps a webhook's names to its position. A webhook's names are its `--name`,
 //! every URL that it has used, and its URL without the query; the last is only used to detect an ambiguous start. A
-//! position keeps its original `target`, which earlier versions use as the key, so a cluster can be upgraded node by
-//! node.
+//! position keeps its original `target` as its key.
 //!
 //! A URL may contain a secret, and users with the permission to query can read the tables. So the tables store only a
 //! URL's origin and a hash of the rest. An update succeeds only if the stored position is still the one that this

@@ -32,7 +32,6 @@ pub(super) fn lines(apps: &[AppStatus], members: &[Member], findings: &[Finding]
         }
         let has_fault =
             findings.iter().any(|it| it.level > Severity::Ok && it.app.as_ref() == Some(&app.name));
-        // The findings of versions up to 0.4.0 name no app.
         let is_down = matches!(app.state, AppState::Down | AppState::CrashLooping);
         let exits = if has_fault || is_down { &app.exits[..] } else { &[] };
         for OnNode { node, item: exit } in exits {
