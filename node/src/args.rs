@@ -2,7 +2,7 @@
 //! validation. [`quire_node_engine::config`] validates them.
 //!
 //! All commands share one grammar: `--db NAME`, `--table TABLE`, `--at`, `--from` and `--to TIME`, `--force` to
-//! overwrite, `--yes` to skip a confirmation, and `--dry-run`. Former spellings are hidden aliases.
+//! overwrite, `--yes` to skip a confirmation, and `--dry-run`.
 
 mod client;
 mod common;

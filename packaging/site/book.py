@@ -107,7 +107,7 @@ def copy_sources(sources: Path) -> list[Path]:
 def entry(page: Path, prefix: str) -> str:
     title = re.search(r"^# (.+)", page.read_text(), re.MULTILINE)
     if not title:
-        sys.exit(f"{page} has no title; if it has moved, link to its new place")
+        sys.exit(f"{page} has no title")
     return f"{prefix}[{title[1]}]({place(page)})\n"
 
 

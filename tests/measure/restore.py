@@ -70,7 +70,7 @@ def fill(quire: str, root: pathlib.Path, mib: int) -> None:
 
 def to_file(quire: str, work: pathlib.Path) -> tuple[float, int]:
     began = time.monotonic()
-    source = ["--from", str(work / "archive"), "--db", "app", "--http-addr", ADDRESS]
+    source = ["--archive", str(work / "archive"), "--db", "app", "--http-addr", ADDRESS]
     command = [quire, "restore", *source, str(work / "app.db")]
     _, status, usage = os.wait4(os.posix_spawn(quire, command, os.environ), 0)
     if status != 0:

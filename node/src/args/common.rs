@@ -8,16 +8,6 @@ pub struct DatabaseArgs {
     /// The database [default: the setting default-db, main, or the only one].
     #[arg(long, value_name = "NAME")]
     pub db: Option<String>,
-    /// The former spelling of --db.
-    #[arg(hide = true, conflicts_with = "db")]
-    pub name: Option<String>,
-}
-
-impl DatabaseArgs {
-    /// The database that the user has named.
-    pub(crate) fn given(&self) -> Option<&str> {
-        self.db.as_deref().or(self.name.as_deref())
-    }
 }
 
 /// The database argument of `db create` and `db drop`, which have no default.

@@ -52,9 +52,6 @@ pub enum Db {
         atomic change, and if anything fails nothing is changed."
     )]
     Import(ImportArgs),
-    /// The former spelling of quire backup.
-    #[command(hide = true)]
-    Export(BackupArgs),
     /// Show the rows that differ between two points in time.
     #[command(
         long_about = "Show the rows that differ between two points in time: - marks the rows that only the first \
@@ -87,28 +84,15 @@ pub enum Db {
 pub struct ForkArgs {
     /// The new database.
     #[arg(value_name = "NEW")]
-    first: String,
-    /// Formerly, the source came first and the new database second.
-    #[arg(hide = true, conflicts_with = "db")]
-    second: Option<String>,
+    pub new: String,
     /// The database to copy [default: the setting default-db, main, or the only one].
     #[arg(long, value_name = "NAME")]
-    db: Option<String>,
+    pub db: Option<String>,
     /// The point in time to copy, from the archive [default: the present].
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     pub at: Option<String>,
     #[command(flatten)]
     pub client: ClientArgs,
-}
-
-impl ForkArgs {
-    /// The names of the source database, if given, and of the new database.
-    pub(crate) fn names(&self) -> (Option<&str>, &str) {
-        match &self.second {
-            Some(new) => (Some(&self.first), new),
-            None => (self.db.as_deref(), &self.first),
-        }
-    }
 }
 
 /// Flags of `quire db revert`.
@@ -120,10 +104,10 @@ pub struct RevertArgs {
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     pub at: String,
     /// Only this table, with its indexes and triggers; may be repeated.
-    #[arg(long = "table", alias = "tables", value_name = "TABLE")]
+    #[arg(long = "table", value_name = "TABLE")]
     pub tables: Vec<String>,
     /// Revert the tables even if checks fail, such as those of foreign keys; each failure is shown as a note.
-    #[arg(long, alias = "force", requires = "tables")]
+    #[arg(long, requires = "tables")]
     pub skip_checks: bool,
     /// Show what would be discarded, and change nothing.
     #[arg(long)]
@@ -173,7 +157,7 @@ pub struct DiffArgs {
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, default_value = "now")]
     pub to: String,
     /// Only this table; may be repeated.
-    #[arg(long = "table", alias = "tables", value_name = "TABLE")]
+    #[arg(long = "table", value_name = "TABLE")]
     pub tables: Vec<String>,
     /// Show at most this many rows of each table.
     #[arg(long, value_name = "N", default_value_t = 1000)]
@@ -187,6 +171,9 @@ pub struct DiffArgs {
 pub struct ChangesArgs {
     #[command(flatten)]
     pub database: DatabaseArgs,
+    /// The same as --db. The examples in the manual of 0.7.0 use this, and --tables.
+    #[arg(hide = true, conflicts_with = "db")]
+    pub positional_db: Option<String>,
     /// The chosen database, once the default is resolved.
     #[arg(skip)]
     pub name: String,
@@ -240,7 +227,7 @@ pub struct ImportArgs {
     #[arg(long, value_name = "NAME")]
     pub db: Option<String>,
     /// Overwrite the database's content; when importing into a table, the table's rows.
-    #[arg(long, alias = "replace")]
+    #[arg(long)]
     pub force: bool,
     #[command(flatten)]
     pub confirm: ConfirmArgs,
@@ -286,10 +273,10 @@ pub struct BackupArgs {
     #[arg(long, value_name = "NAME")]
     pub db: Option<String>,
     /// The kind of file to write.
-    #[arg(long, alias = "fmt", value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t)]
     pub format: BackupFormat,
     /// Only this table; may be repeated. Needs --format sql.
-    #[arg(long = "table", alias = "tables", value_name = "TABLE")]
+    #[arg(long = "table", value_name = "TABLE")]
     pub tables: Vec<String>,
     /// Compact the file, as VACUUM does; the node needs free space for a copy.
     #[arg(long)]
@@ -301,7 +288,7 @@ pub struct BackupArgs {
     #[arg(long)]
     pub compress: bool,
     /// Save this node's own state, even without a leader.
-    #[arg(long = "no-leader", alias = "noleader")]
+    #[arg(long = "no-leader")]
     pub noleader: bool,
     /// Overwrite files that exist.
     #[arg(long)]
@@ -317,10 +304,8 @@ pub struct BackupArgs {
 pub enum BackupFormat {
     /// A SQLite file that opens anywhere.
     #[default]
-    #[value(alias = "delete")]
     Sqlite,
     /// A SQLite file in WAL mode, identical to the node's.
-    #[value(alias = "binary")]
     SqliteWal,
     /// An SQL script, like that of SQLite's .dump.
     Sql,
@@ -343,7 +328,7 @@ pub struct RestoreArgs {
     )]
     pub all: Option<PathBuf>,
     /// Restore from this archive: /DIR, or a URL such as s3://BUCKET/PREFIX.
-    #[arg(long, alias = "from", env = "QUIRE_ARCHIVE", value_name = "URL", help_heading = "From an archive")]
+    #[arg(long, env = "QUIRE_ARCHIVE", value_name = "URL", help_heading = "From an archive")]
     pub archive: Option<String>,
     /// Whether the archive's URL came from the environment rather than a flag.
     #[arg(skip)]

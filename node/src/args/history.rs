@@ -10,7 +10,7 @@ pub struct RowFilterArgs {
     #[arg(long, value_name = "NAME")]
     pub db: Option<String>,
     /// Only this table; may be repeated.
-    #[arg(long = "table", alias = "tables", value_name = "TABLE")]
+    #[arg(long = "table", value_name = "TABLE")]
     pub tables: Vec<String>,
     /// Only the row with this primary key; repeat it for each column of the key.
     #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]

@@ -13,7 +13,7 @@ pub struct RecoverArgs {
     #[arg(long, env = "QUIRE_NODE_ID", value_name = "N")]
     pub node_id: Option<u64>,
     /// Recover without asking. Required without a terminal.
-    #[arg(long, short, alias = "yes-i-know-what-may-be-lost")]
+    #[arg(long, short)]
     pub yes: bool,
     /// Recover one of a pair with --witness, although the other may have continued alone.
     #[arg(long)]

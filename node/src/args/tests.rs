@@ -10,11 +10,6 @@ fn walk(command: &Command, path: &str, check: &mut impl FnMut(&str, &Command)) {
     }
 }
 
-fn parse(line: &str) -> String {
-    let cli = Cli::try_parse_from(std::iter::once("quire").chain(line.split(' ')));
-    format!("{:?}", cli.unwrap_or_else(|error| panic!("{line}: {error}")).command)
-}
-
 #[test]
 fn all_commands_share_one_grammar() {
     Cli::definition().debug_assert();
@@ -65,57 +60,34 @@ fn all_commands_share_one_grammar() {
 }
 
 #[test]
-fn released_spellings_still_parse() {
-    for (released, present) in [
-        ("db import f --replace", "db import f --force"),
-        ("backup f --fmt delete --noleader", "backup f --format sqlite --no-leader"),
-        ("backup f --fmt binary", "backup f --format sqlite-wal"),
-        ("backup f --fmt sql --tables a,b", "backup f --format sql --table a,b"),
-        ("restore --from /a --at -1h f", "restore --archive /a --at -1h f"),
-        ("restore --from /a --all --into", "restore --archive /a --all --into"),
-        ("db revert a --at 7 --table t --force", "db revert a --at 7 --table t --skip-checks"),
-        ("changes a --from -1h --tables t,u", "changes a --from -1h --table t,u"),
-        ("shell --node h:1", "shell --http-addr h:1"),
-        ("recover --data-dir d --yes-i-know-what-may-be-lost", "recover --data-dir d --yes"),
-    ] {
-        assert_eq!(parse(released), parse(present));
-    }
-    assert_eq!(
-        parse("db export f --db a"),
-        format!("Db({})", parse("backup f --db a").replacen("Backup", "Export", 1))
-    );
+fn the_examples_of_the_previous_manual_parse() {
+    let Ok(Cli { command: CliCommand::Changes(args), .. }) =
+        Cli::try_parse_from("quire changes shop --follow --tables product".split(' '))
+    else {
+        panic!("not accepted")
+    };
+    assert_eq!((args.positional_db.as_deref(), args.tables), (Some("shop"), vec!["product".to_owned()]));
+    assert!(Cli::try_parse_from("quire changes shop --db other".split(' ')).is_err());
 }
 
 #[test]
-fn a_database_is_named_by_flag_or_as_released() {
-    let names = |line: &str| match Cli::try_parse_from(line.split(' ')).ok()?.command {
+fn a_database_to_create_or_drop_is_named_once() {
+    let name = |line: &str| match Cli::try_parse_from(line.split(' ')).ok()?.command {
         CliCommand::Db(Db::Create { database, .. } | Db::Drop { database, .. }) => {
             Some(database.name().to_owned())
         }
-        CliCommand::Db(Db::Diff(DiffArgs { database, .. }) | Db::Revert(RevertArgs { database, .. }))
-        | CliCommand::Changes(ChangesArgs { database, .. }) => database.given().map(str::to_owned),
-        CliCommand::Db(Db::Fork(args)) => {
-            args.names().0.filter(|_| args.names().1 == "new").map(str::to_owned)
-        }
         _ => None,
     };
-    for form in [
-        "db create @",
-        "db drop @",
-        "db diff @ --from 1",
-        "db revert @ --at 1",
-        "db fork @ new --at 1",
-        "changes @",
-    ] {
-        let with = |database: &str| names(&format!("quire {}", form.replace('@', database)));
-        assert_eq!(
-            (with("app").as_deref(), with("--db app").as_deref()),
-            (Some("app"), Some("app")),
-            "{form}"
-        );
-        assert_eq!(with("app --db other"), None, "{form}");
+    for command in ["create", "drop"] {
+        for (words, expected) in [("app", Some("app")), ("--db app", Some("app")), ("app --db other", None)] {
+            assert_eq!(
+                name(&format!("quire db {command} {words}")).as_deref(),
+                expected,
+                "{command} {words}"
+            );
+        }
     }
-    assert_eq!(names("quire db drop"), None);
+    assert_eq!(name("quire db drop"), None);
 }
 
 #[test]

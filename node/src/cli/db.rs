@@ -1,6 +1,6 @@
 //! `quire db`: lists, creates and drops databases, and moves their content in and out.
 
-use super::{backup, diff, import, revert};
+use super::{diff, import, revert};
 use crate::args::Db;
 use anyhow::bail;
 use quire_node_client::{Client, database, print, text};
@@ -56,7 +56,6 @@ pub fn run(what: &Db) -> anyhow::Result<ExitCode> {
             }
         }
         Db::Import(args) => return import::run(args),
-        Db::Export(args) => return backup::run(args),
         Db::Diff(args) => return diff::run(args),
         Db::Extract(args) => return super::extract::run(args),
         Db::Fork(args) => return revert::fork(args),

@@ -23,7 +23,7 @@ const MAX_VALUE_CHARS: usize = 60;
 pub(super) fn run(args: &DiffArgs) -> anyhow::Result<ExitCode> {
     let (from, to) = (time::resolve("--from", &args.from)?, time::resolve("--to", &args.to)?);
     let client = Client::with(&args.client)?;
-    let name = database::choose(&client, args.database.given(), database::Intent::Read)?;
+    let name = database::choose(&client, args.database.db.as_deref(), database::Intent::Read)?;
     let mut selected = database::tables(&client, &name, &args.tables, Some(&from))?;
     let parameters = format!("&limit={}{}", args.limit, tables(&selected));
     let mut response = request(&client, &name, (&from, &to), &parameters)?;

@@ -15,17 +15,6 @@ use tracing_subscriber::EnvFilter;
 const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum size of the queued lines, in bytes.
 const MAX_QUEUED_BYTES: usize = 1 << 20;
-/// Targets of released versions, and where all or part of their lines are now.
-const MOVED_TARGETS: [(&str, &str); 8] = [
-    ("quire_node::archive", "quire_node_engine::uploader"),
-    ("quire_node::db", "quire_node_writers"),
-    ("quire_node_server::backup::load", "quire_node_load"),
-    ("quire_node_server::uploader", "quire_node_engine::uploader"),
-    ("quire_node_engine::cluster::claims", "quire_node_engine::cluster::apps::claims"),
-    ("quire_node_engine::cluster::moves", "quire_node_engine::cluster::apps::moves"),
-    ("quire_node_engine::cluster::replacement", "quire_node_engine::cluster::membership::replacement"),
-    ("quire_node_engine::maintenance::runs", "quire_node_engine::maintenance::large_txns"),
-];
 
 pub(super) fn init(filter: &str, as_json: bool) -> anyhow::Result<()> {
     let parsed = EnvFilter::try_new(with_crate_targets(&with_quiet_raft(filter)))
@@ -51,23 +40,13 @@ fn with_quiet_raft(filter: &str) -> String {
     format!("{filter}{}", if is_noisy { ",openraft=error" } else { "" })
 }
 
-/// Makes `quire_node::MODULE` select that module in whichever of the node's crates has it, and a released target select
-/// what has moved away from it.
+/// Makes `quire_node::MODULE` select that module in whichever of the node's crates has it.
 fn with_crate_targets(filter: &str) -> String {
     let mut directives = vec![filter.to_owned()];
     for directive in filter.split(',').map(str::trim) {
-        let mut forms = vec![directive.to_owned()];
         if let Some(module) = directive.strip_prefix("quire_node::") {
             let crates = ["quire_node_", "quire_node_engine::", "quire_node_server::"];
-            forms = crates.map(|prefix| format!("{prefix}{module}")).into();
-            directives.extend(forms.clone());
-        }
-        for (old, new) in MOVED_TARGETS {
-            for form in forms.iter().map(String::as_str).chain([directive]) {
-                let Some(rest) = form.strip_prefix(old) else { continue };
-                // Of two directives for one target the last counts, which must be the user's own.
-                directives.insert(0, format!("{new}{rest}"));
-            }
+            directives.extend(crates.map(|prefix| format!("{prefix}{module}")));
         }
     }
     directives.join(",")
@@ -168,21 +147,9 @@ mod tests {
         let filter = with_crate_targets("warn,quire_node::db=debug,quire_node::archive=info");
         let targets: tracing_subscriber::filter::Targets = filter.parse().unwrap();
         let is_on = |target| targets.would_enable(target, &tracing::Level::INFO);
-        assert!(is_on("quire_node_engine::db::database") && is_on("quire_node_writers::lessor"));
-        assert!(is_on("quire_node_archive::store") && is_on("quire_node_engine::uploader::task"));
+        assert!(is_on("quire_node_engine::db::database"));
+        assert!(is_on("quire_node_archive::store"));
         assert!(!is_on("quire_node_engine::gate") && !is_on("quire_node_server::api"));
-    }
-
-    /// Regression: the table named a module that had moved again.
-    #[test]
-    fn a_released_target_leads_to_a_module_that_exists() {
-        for (old, new) in MOVED_TARGETS {
-            assert!(with_crate_targets(&format!("{old}=debug")).contains(&format!("{new}=debug")));
-            let target = new.strip_prefix("quire_node_").unwrap();
-            let (name, module) = target.split_once("::").unwrap_or((target, "lib"));
-            let path = std::path::PathBuf::from(format!("crates/{name}/src/{}", module.replace("::", "/")));
-            assert!(path.is_dir() || path.with_extension("rs").is_file(), "{new}");
-        }
     }
 
     /// Regression: a blocked standard error stalled the whole node.

@@ -70,8 +70,8 @@ fn resolve_changes(mut args: ChangesArgs) -> anyhow::Result<ChangesArgs> {
         *to = time::resolve("--to", to)?;
     }
     let mut nodes = Failover::new(&args.client)?;
-    args.name =
-        nodes.on_any(|client| database::choose(client, args.database.given(), database::Intent::Read))?;
+    let given = args.database.db.as_deref().or(args.positional_db.as_deref());
+    args.name = nodes.on_any(|client| database::choose(client, given, database::Intent::Read))?;
     let tables = |client: &_| database::tables(client, &args.name, &args.tables, args.from.as_deref());
     // A feed may start while all nodes are down. It checks its tables later.
     args.tables = nodes

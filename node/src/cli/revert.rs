@@ -21,7 +21,7 @@ use std::process::ExitCode;
 pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
     let mut at = time::resolve("--at", &args.at)?;
     let client = Client::with(&args.client)?;
-    let name = &database::choose(&client, args.database.given(), database::Intent::Write)?;
+    let name = &database::choose(&client, args.database.db.as_deref(), database::Intent::Write)?;
     let args =
         &RevertArgs { tables: database::tables(&client, name, &args.tables, Some(&at))?, ..args.clone() };
     let selection = tables(&args.tables);
@@ -155,7 +155,7 @@ fn describe_changes(client: &Client, name: &str, at: &str) -> anyhow::Result<Opt
 
 /// Creates a database from the present or a historical state of another one.
 pub(super) fn fork(args: &ForkArgs) -> anyhow::Result<ExitCode> {
-    let (source, new) = args.names();
+    let (source, new) = (args.db.as_deref(), args.new.as_str());
     quire_node_util::name::check(new)?;
     let at = time::resolve_optional("--at", args.at.as_deref())?;
     let client = Client::with(&args.client)?;

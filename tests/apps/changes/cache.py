@@ -16,7 +16,7 @@ from threading import Lock, Thread
 from time import monotonic, sleep
 from typing import Any
 
-FOLLOW = ["quire", "changes", "shop", "--follow", "--tables", "product"]
+FOLLOW = ["quire", "changes", "--db", "shop", "--follow", "--table", "product"]
 # There is a line every 10 s, also if nothing changes.
 SILENCE = 15
 

@@ -15,7 +15,7 @@ import subprocess
 import sys
 from typing import Any
 
-FOLLOW = ["quire", "changes", "shop", "--tables", "article"]
+FOLLOW = ["quire", "changes", "--db", "shop", "--table", "article"]
 
 
 def apply(db: sqlite3.Connection, event: dict[str, Any]) -> None:

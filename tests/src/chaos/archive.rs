@@ -139,7 +139,7 @@ pub fn wait_archived(nodes: &Nodes, entry: u64) -> anyhow::Result<()> {
 
 fn restore(store: &Store, database: &str, at: &str, out: &Path) -> anyhow::Result<()> {
     let mut command = Command::new(&crate::programs().quire);
-    command.args(["restore", "--from", &store.url(), "--db", database, "--at", at]);
+    command.args(["restore", "--archive", &store.url(), "--db", database, "--at", at]);
     let done = command.arg("--force").arg(out).envs(store.environment()).output_in_time()?;
     ensure!(done.status.success(), "{database} at {at}: {}", String::from_utf8_lossy(&done.stderr));
     Ok(())

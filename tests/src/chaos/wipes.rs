@@ -382,7 +382,7 @@ impl Run<'_> {
                 .with_context(|| format!("the newest {name}"))?;
             self.report.correct_restores += 1;
         }
-        let list = self.site.command(&["restore", "--from", &era.url, "--list", "--json"])?;
+        let list = self.site.command(&["restore", "--archive", &era.url, "--list", "--json"])?;
         let databases = serde_json::from_str::<Value>(&list)?["archive"].take();
         ensure!((0..DATABASES.len()).all(|at| databases[at]["gaps"] == json!([])), "{list}");
         retry(|| self.site.command(&["verify", "--archive"])).map(drop)
@@ -418,7 +418,7 @@ impl Run<'_> {
     fn restore(&self, url: &str, name: &str, flags: &[&str]) -> anyhow::Result<anyhow::Result<State>> {
         let out = self.dir.join("restored.db");
         let mut command = Command::new(&programs().quire);
-        command.args(["restore", "--from", url, "--db", name, "--force"]).args(flags).arg(&out);
+        command.args(["restore", "--archive", url, "--db", name, "--force"]).args(flags).arg(&out);
         let done = command.envs(self.site.store.environment()).output_in_time()?;
         if !done.status.success() {
             return Ok(Err(anyhow::anyhow!("{}", String::from_utf8_lossy(&done.stderr))));

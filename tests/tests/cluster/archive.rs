@@ -86,7 +86,7 @@ impl Archived {
 
     fn restore(&self, arguments: &[&str]) -> Value {
         let out = self.out.to_str().unwrap();
-        let all = [&["restore", "--from", &self.url, "--force", out], arguments].concat();
+        let all = [&["restore", "--archive", &self.url, "--force", out], arguments].concat();
         quire_json(&all)["restored"][0].take()
     }
 
@@ -135,7 +135,7 @@ fn every_transaction_is_restorable_across_leader_crashes() {
             assert_eq!(found, count, "node {node} at {index}");
         }
     }
-    let early = quire_fails(&["restore", "--from", &archived.url, "--at", "1", "early.db"]);
+    let early = quire_fails(&["restore", "--archive", &archived.url, "--at", "1", "early.db"]);
     assert!(early.contains("no state of main at entry 1"), "{early}");
 }
 
@@ -203,9 +203,9 @@ fn a_database_is_diffed_forked_and_reverted() {
         (output.status.code(), String::from_utf8(printed).unwrap())
     };
 
-    let (code, printed) = run(&["db", "diff", "main", "--from", &at]);
+    let (code, printed) = run(&["db", "diff", "--db", "main", "--from", &at]);
     assert_eq!((code, printed.as_str()), (Some(1), "table t\n- 2 | 'it''s two'\n"));
-    assert_eq!(run(&["db", "diff", "main", "--from", &at, "--to", &at]), (Some(0), String::new()));
+    assert_eq!(run(&["db", "diff", "--db", "main", "--from", &at, "--to", &at]), (Some(0), String::new()));
     let (_, printed) = run(&["shell", "--at", &at, archived.address(node), "SELECT body FROM t WHERE n = 2"]);
     assert_eq!(printed, "it's two\n");
     let (code, printed) = run(&["shell", "--at", &at, archived.address(node), "DELETE FROM t"]);
@@ -221,25 +221,25 @@ fn a_database_is_diffed_forked_and_reverted() {
     };
     archived.checkpoint_all();
     let before = counter();
-    let (code, printed) = run(&["db", "fork", "main", "copy", "--at", &at]);
+    let (code, printed) = run(&["db", "fork", "copy", "--db", "main", "--at", &at]);
     assert_eq!(code, Some(0), "{printed}");
     let sent = counter() - before;
     assert!(sent < 1e6, "{sent} bytes for a fork of 9 MB");
     assert_eq!(archived.query(node, "db=copy&level=weak", "SELECT count(*) FROM t"), 2);
-    let (code, printed) = run(&["db", "fork", "main", "copy", "--at", &at]);
+    let (code, printed) = run(&["db", "fork", "copy", "--db", "main", "--at", &at]);
     assert!(code == Some(1) && printed.contains("copy exists and is not empty"), "{printed}");
 
     archived.checkpoint_all();
     let logged = || archived.fixture.test.node(node).store()["log_bytes"].as_u64().unwrap();
     let before = logged();
-    let (code, printed) = run(&["db", "revert", "main", "--at", &at]);
+    let (code, printed) = run(&["db", "revert", "--db", "main", "--at", &at]);
     assert_eq!(code, Some(0), "{printed}");
     let sent = logged() - before;
     assert!(sent < 100_000, "{sent} bytes for a few pages of 9 MB that differ");
     assert_eq!(archived.query(node, "level=weak", "SELECT count(*) FROM t"), 2);
     // The state before the revert can still be read.
     assert_eq!(archived.query(node, &format!("at={bad}"), "SELECT count(*) FROM t"), 1);
-    let (code, printed) = run(&["db", "diff", "main", "--from", "99999999"]);
+    let (code, printed) = run(&["db", "diff", "--db", "main", "--from", "99999999"]);
     assert!(code == Some(1) && printed.contains("does not exist yet"), "{printed}");
 }
 
@@ -253,7 +253,7 @@ fn the_latest_point_in_time_includes_all_commits() {
         let last = archived.write("INSERT INTO t(body) VALUES ('next')");
         let found = archived.query(node, "at=-0s", "SELECT count(*) FROM t WHERE body = 'next'");
         assert_eq!(found, round + 1, "node {node}");
-        let address = ["main", "--from", "-0s", "--http-addr", archived.address(node)];
+        let address = ["--db", "main", "--from", "-0s", "--http-addr", archived.address(node)];
         let same = quire(&[&["db", "diff"], &address[..]].concat());
         assert_eq!((same.status.code(), same.stdout), (Some(0), vec![]), "node {node}");
         let changes = quire(&[&["changes"], &address[..]].concat());
@@ -276,7 +276,7 @@ fn diff_reports_only_real_differences() {
     let before = archived.write("INSERT INTO k VALUES ('one', 1), ('two', 2.5)").to_string();
     let differences = |from: &str, to: &str| {
         let address = archived.address(archived.fixture.followers()[0]);
-        let all = ["db", "diff", "main", "--from", from, "--to", to, "--http-addr", address];
+        let all = ["db", "diff", "--db", "main", "--from", from, "--to", to, "--http-addr", address];
         let output = quire(&all);
         assert!(output.status.code().is_some_and(|code| code < 2), "{output:?}");
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
@@ -322,7 +322,7 @@ fn changes_lists_the_rows_of_each_transaction() {
     let node = archived.fixture.followers()[0];
     let changes = |arguments: &[&str]| {
         let address = ["--http-addr", archived.address(node)];
-        let output = quire(&[&["changes", "main"], arguments, &address].concat());
+        let output = quire(&[&["changes", "--db", "main"], arguments, &address].concat());
         let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert!(output.status.success(), "{printed:.2000}");
         printed.lines().map(|line| serde_json::from_str(line).unwrap()).collect::<Vec<Value>>()
@@ -333,7 +333,7 @@ fn changes_lists_the_rows_of_each_transaction() {
         line["events"].clone()
     };
     // Starts at a time before the database existed.
-    let all = changes(&["--from", "@1000000000", "--tables", "orders", "--key", "42"]);
+    let all = changes(&["--from", "@1000000000", "--table", "orders", "--key", "42"]);
     assert_eq!(all.len(), 4, "{all:?}");
     let milk = |paid: Value| json!({ "id": 42, "item": "milk", "paid": paid });
     let insert =
@@ -351,8 +351,8 @@ fn changes_lists_the_rows_of_each_transaction() {
     assert_eq!(all.iter().map(count).sum::<usize>(), 2 + 1 + 1 + 7000);
     let parts = all.iter().filter(|line| line["more"] == true).count();
     assert!(parts > 10, "{parts} parts of a transaction of 21 MB");
-    let wrong = ["--from", "1", "--tables", "order", "--http-addr", archived.address(node)];
-    let why = quire_fails(&[&["changes", "main"], &wrong[..]].concat());
+    let wrong = ["--from", "1", "--table", "order", "--http-addr", archived.address(node)];
+    let why = quire_fails(&[&["changes", "--db", "main"], &wrong[..]].concat());
     assert!(why.contains("there was no table order in the requested period"), "{why}");
 }
 
@@ -515,7 +515,7 @@ fn files_missing_from_an_archive_are_detected_and_archived_again() {
         }
     }
     let restore =
-        |at: &str| quire_fails(&["restore", "--from", &archived.url, "--at", at, "--force", "no.db"]);
+        |at: &str| quire_fails(&["restore", "--archive", &archived.url, "--at", at, "--force", "no.db"]);
     let why = restore(&entries[2].to_string());
     assert!(why.contains(&format!("lacks files after entry {}", entries[0])), "{why}");
     let is_noticed = || archived.status(archived.fixture.leader())["gaps"] == 1;
@@ -526,7 +526,7 @@ fn files_missing_from_an_archive_are_detected_and_archived_again() {
     archived.restore(&["--at", &last.to_string()]);
     archived.restore(&["--at", &entries[0].to_string()]);
     assert_eq!(archived.count("t"), 1);
-    let list = quire_json(&["restore", "--from", &archived.url, "--list"]);
+    let list = quire_json(&["restore", "--archive", &archived.url, "--list"]);
     let (main, gap) = (&list["archive"][0], &list["archive"][0]["gaps"][0]);
     assert_eq!(gap["after"]["index"], json!(entries[0]), "{list}");
     assert!(main["oldest"]["index"].as_u64() <= Some(first), "{list}");
@@ -565,10 +565,16 @@ fn a_corrupt_database_does_not_block_archiving_of_others() {
     test.wait("the archive status to report the database", is_reported);
     await_entry(write("good", "INSERT INTO t VALUES (2)"));
     let out = dir.path().join("good.db");
-    quire_json(&["restore", "--from", &url, "--db", "good", out.to_str().unwrap()]);
+    quire_json(&["restore", "--archive", &url, "--db", "good", out.to_str().unwrap()]);
     assert_eq!(stock(&out, "SELECT count(*) FROM t").unwrap(), "2");
-    let why =
-        quire_fails(&["restore", "--from", &url, "--db", "bad", dir.path().join("bad.db").to_str().unwrap()]);
+    let why = quire_fails(&[
+        "restore",
+        "--archive",
+        &url,
+        "--db",
+        "bad",
+        dir.path().join("bad.db").to_str().unwrap(),
+    ]);
     assert!(why.contains("no snapshot of database bad"), "{why}");
 }
 
@@ -749,9 +755,9 @@ fn an_archive_belongs_to_one_cluster_and_a_wrong_url_is_refused() {
         ("var/archive", "file:///DIR, s3://BUCKET/PREFIX"),
         ("file:///proc/none", "/proc/none"),
     ] {
-        let printed = quire_fails(&["restore", "--from", url, "--list"]);
+        let printed = quire_fails(&["restore", "--archive", url, "--list"]);
         assert!(printed.contains(why), "{url}: {printed}");
     }
-    let list = quire_json(&["restore", "--from", &archived.url, "--list"]);
+    let list = quire_json(&["restore", "--archive", &archived.url, "--list"]);
     assert_eq!(list["archive"][0]["database"], "main", "{list}");
 }

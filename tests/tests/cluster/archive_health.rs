@@ -45,7 +45,7 @@ impl Archived {
     fn restored(&self) -> u64 {
         let (url, out) =
             (location(format!("file://{}", self.folder().display())), self.dir.path().join("out.db"));
-        quire_json(&["restore", "--from", &url, "--force", out.to_str().unwrap()]);
+        quire_json(&["restore", "--archive", &url, "--force", out.to_str().unwrap()]);
         stock(&out, "SELECT count(*) FROM t").unwrap().parse().unwrap()
     }
 

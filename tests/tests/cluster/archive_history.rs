@@ -76,7 +76,9 @@ impl Site {
     /// The rows of a restored state.
     pub(crate) fn rows(&self, flags: &[&str]) -> String {
         let out = self.0.path().join("out.db");
-        quire_json(&[&["restore", "--from", &self.url(), "--force", out.to_str().unwrap()], flags].concat());
+        quire_json(
+            &[&["restore", "--archive", &self.url(), "--force", out.to_str().unwrap()], flags].concat(),
+        );
         stock(&out, ROWS).unwrap()
     }
 
@@ -183,7 +185,7 @@ fn a_new_disk_restores_the_archive_and_continues_it() {
     let last = write(&test, "main", 3);
     site.wait_recorded(&test, last);
     let before =
-        quire_json(&["restore", "--from", &site.url(), "--list"])["archive"][1]["newest"]["time"].take();
+        quire_json(&["restore", "--archive", &site.url(), "--list"])["archive"][1]["newest"]["time"].take();
     lose_disk(&mut test, 1);
 
     test.start_node(1);
@@ -198,7 +200,7 @@ fn a_new_disk_restores_the_archive_and_continues_it() {
     assert_eq!(site.rows(&[]), "1,2,3,4");
     assert_eq!(site.rows(&["--at", &early.to_string()]), "1,2");
     assert_eq!(site.rows(&["--at", before.as_str().unwrap()]), "1,2,3");
-    let list = quire_json(&["restore", "--from", &site.url(), "--list"]);
+    let list = quire_json(&["restore", "--archive", &site.url(), "--list"]);
     assert!(
         list["archive"].as_array().unwrap().iter().all(|database| database["gaps"] == json!([])),
         "{list}"
@@ -250,7 +252,7 @@ fn points_in_time_that_a_restore_may_have_lost_are_refused() {
     site.wait_recorded(&test, write(&test, "main", 3));
     let out = site.0.path().join("lost.db");
     for at in [lost.to_string(), time] {
-        let printed = quire_fails(&["restore", "--from", &site.url(), "--at", &at, out.to_str().unwrap()]);
+        let printed = quire_fails(&["restore", "--archive", &site.url(), "--at", &at, out.to_str().unwrap()]);
         assert!(printed.contains("may be lost") && printed.contains(&format!("entry {last}")), "{printed}");
     }
     assert_eq!(site.rows(&["--at", &last.to_string()]), "1,2");
@@ -285,8 +287,16 @@ fn a_time_made_ambiguous_by_a_clock_step_is_refused() {
     set_clock(0);
 
     let (at, out) = (rfc3339(ambiguous), site.0.path().join("twice.db"));
-    let printed =
-        quire_fails(&["restore", "--from", &site.url(), "--db", "main", "--at", &at, out.to_str().unwrap()]);
+    let printed = quire_fails(&[
+        "restore",
+        "--archive",
+        &site.url(),
+        "--db",
+        "main",
+        "--at",
+        &at,
+        out.to_str().unwrap(),
+    ]);
     assert!([first, second].iter().all(|entry| printed.contains(&format!("at entry {entry} "))), "{printed}");
     // The clock has skipped these times, or passed them once.
     for (ago, rows) in [(5_400_000, "1"), (1_800_000, "1,2")] {
@@ -556,7 +566,7 @@ fn a_restorers_wrong_clock_is_outvoted_by_the_other_founders() {
     }
     assert_eq!(read(&test, 2, "main"), "1,2");
     site.wait_recorded(&test, write(&test, "main", 3));
-    let list = quire_json(&["restore", "--from", &site.url(), "--list"]);
+    let list = quire_json(&["restore", "--archive", &site.url(), "--list"]);
     let (newest, tomorrow) = (list["archive"][0]["newest"]["time"].as_str().unwrap(), now() + 86_400_000);
     assert!(newest < rfc3339(tomorrow).as_str(), "{list}");
     assert!(site.record()["uncertain"][0]["to"].as_u64().unwrap() < tomorrow, "{}", site.record());
@@ -648,8 +658,13 @@ fn databases_missing_from_the_record_are_restored() {
     site.wait_recorded(&test, write(&test, "late", 7));
     lose_disk(&mut test, 1);
     std::fs::write(site.record_path(), record.to_string()).unwrap();
-    let all =
-        quire_json(&["restore", "--from", &site.url(), "--all", site.0.path().join("all").to_str().unwrap()]);
+    let all = quire_json(&[
+        "restore",
+        "--archive",
+        &site.url(),
+        "--all",
+        site.0.path().join("all").to_str().unwrap(),
+    ]);
     let names: Vec<_> = all["restored"].as_array().unwrap().iter().map(|one| &one["database"]).collect();
     assert_eq!(names, ["late", "main"]);
     test.start_node(1);
@@ -673,14 +688,15 @@ fn a_recovery_that_loses_archived_commits_is_reported() {
     (1..=3).filter(|id| *id != survivor).for_each(|id| test.kill(id));
     std::fs::write(site.record_path(), record.to_string()).unwrap();
     let dir = test.node(survivor).dir.display().to_string();
-    quire_json(&["recover", "--data-dir", &dir, "--yes-i-know-what-may-be-lost"]);
+    quire_json(&["recover", "--data-dir", &dir, "--yes"]);
     test.start_node(survivor);
     (2..=4).for_each(|row| _ = write(&test, "main", row));
     wait_status(&test, survivor, "/archive/error", "that this cluster has lost");
     let address = &test.node(survivor).http;
     assert!(!quire(&["verify", "--archive", "--http-addr", address]).status.success());
     // Regression: a revert brought the lost row into the database.
-    let printed = quire_fails(&["db", "revert", "main", "--at", &lost.to_string(), "--http-addr", address]);
+    let printed =
+        quire_fails(&["db", "revert", "--db", "main", "--at", &lost.to_string(), "--http-addr", address]);
     assert!(printed.contains("another history"), "{printed}");
 
     let new = Site::new();
@@ -770,7 +786,7 @@ fn rehearse_recovery(change_manifest: fn(&mut Value)) {
     copy(&original.node(2).dir, &rehearsal.node(2).dir);
     copy(&original.dir.path().join("cluster.key"), &rehearsal.dir.path().join("cluster.key"));
     let dir = rehearsal.node(2).dir.display().to_string();
-    quire_json(&["recover", "--data-dir", &dir, "--yes-i-know-what-may-be-lost"]);
+    quire_json(&["recover", "--data-dir", &dir, "--yes"]);
     let mut before = site.record();
     change_manifest(&mut before);
     std::fs::write(site.record_path(), before.to_string()).unwrap();
@@ -975,7 +991,8 @@ fn a_superseded_archive_is_not_restored() {
 
     // Regression: `quire restore` didn't mention it.
     let other = TestCluster::start(1, &[]);
-    let restore = ["restore", "--from", &site.url(), "--all", "--into", "--http-addr", &other.node(1).http];
+    let restore =
+        ["restore", "--archive", &site.url(), "--all", "--into", "--http-addr", &other.node(1).http];
     let why = quire_fails(&restore);
     assert!(why.contains(&printed), "{why}");
     let forced = quire(&[&restore[..], &["--force"]].concat());

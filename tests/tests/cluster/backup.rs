@@ -152,10 +152,10 @@ fn every_page_size_and_format_is_imported_and_exported() {
             quire_json(&["db", "import", text(&path), "--db", &name, "--http-addr", &follower]);
             assert_eq!(contents(&source), expected);
             fixture.test.wait_applied(&name);
-            for (node, form) in [(&leader, "delete"), (&follower, "binary")] {
+            for (node, form) in [(&leader, "sqlite"), (&follower, "sqlite-wal")] {
                 let out = file(&format!("{name}.{form}"));
-                quire_json(&["db", "export", text(&out), "--db", &name, "--fmt", form, "--http-addr", node]);
-                assert_eq!(std::fs::read(&out).unwrap()[18], if form == "binary" { 2 } else { 1 });
+                quire_json(&["backup", text(&out), "--db", &name, "--format", form, "--http-addr", node]);
+                assert_eq!(std::fs::read(&out).unwrap()[18], if form == "sqlite-wal" { 2 } else { 1 });
                 assert!(of_file(&out) == expected, "{name} {form}");
             }
             fixture.test.assert_identical(&name, &[".dump"]);
@@ -165,10 +165,10 @@ fn every_page_size_and_format_is_imported_and_exported() {
     step("scripts, compressed and vacuumed files", || {
         let expected = of_file(&file("pages-512.delete"));
         for (n, flags) in [
-            vec!["--fmt", "sql"],
-            vec!["--fmt", "sql", "--compress"],
+            vec!["--format", "sql"],
+            vec!["--format", "sql", "--compress"],
             vec!["--compress"],
-            vec!["--vacuum", "--noleader"],
+            vec!["--vacuum", "--no-leader"],
         ]
         .iter()
         .enumerate()
@@ -179,12 +179,12 @@ fn every_page_size_and_format_is_imported_and_exported() {
             let name = format!("form{n}");
             quire_json(&["restore", text(&out), "--db", &name, "--http-addr", &leader]);
             let again = file(&format!("again-{n}"));
-            quire_json(&["db", "export", text(&again), "--db", &name, "--http-addr", &leader]);
+            quire_json(&["backup", text(&again), "--db", &name, "--http-addr", &leader]);
             // VACUUM puts the schema in another order.
             assert!(sorted(&of_file(&again)) == sorted(&expected), "{flags:?}");
         }
         let some = file("some.sql");
-        let args = ["--db", "pages-512", "--fmt", "sql", "--tables", "words,t", "--http-addr", &leader];
+        let args = ["--db", "pages-512", "--format", "sql", "--table", "words,t", "--http-addr", &leader];
         quire_json(&[["backup", text(&some)].as_slice(), &args].concat());
         let some = std::fs::read_to_string(some).unwrap();
         // A full-text table stores its rows in shadow tables.
@@ -214,7 +214,7 @@ fn an_import_replaces_a_database_only_on_request() {
     assert_eq!(reader.number("SELECT count(*) FROM t"), 240);
     let why = quire_fails(&into);
     assert!(why.contains("not empty") && why.contains("--force"), "{why}");
-    quire_json(&[into.as_slice(), &["--replace"]].concat());
+    quire_json(&[into.as_slice(), &["--force"]].concat());
     fixture.test.wait_applied("pages-65536");
     // The new schema has the same size but isn't the same one: prepared statements must notice.
     assert_eq!(
@@ -264,8 +264,8 @@ fn backups_under_load_are_consistent_and_have_all_acknowledged_commits() {
             let before = acknowledged.load(Ordering::SeqCst);
             let out = file(&format!("load-{n}"));
             let from = if n % 2 == 0 { &follower } else { &leader };
-            let form = if n < 4 { "delete" } else { "sql" };
-            quire_json(&["backup", text(&out), "--fmt", form, "--http-addr", from]);
+            let form = if n < 4 { "sqlite" } else { "sql" };
+            quire_json(&["backup", text(&out), "--format", form, "--http-addr", from]);
             let backup = match form {
                 "sql" => {
                     let backup = Connection::open_in_memory().unwrap();
@@ -415,7 +415,7 @@ fn a_dropped_database_stays_dropped() {
     let (leader, followers) = (fixture.leader(), fixture.followers());
     let address = fixture.test.node(leader).http.clone();
     let import = |path: &Path, name: &str| {
-        quire_json(&["db", "import", text(path), "--db", name, "--replace", "--http-addr", &address]);
+        quire_json(&["db", "import", text(path), "--db", name, "--force", "--http-addr", &address]);
     };
     for name in ["again", "gone"] {
         import(&old, name);
@@ -537,7 +537,7 @@ fn invalid_input_is_refused_and_changes_nothing() {
     ] {
         let path = file("bad", bytes);
         let why =
-            quire_fails(&["db", "import", text(&path), "--db", "app", "--replace", "--http-addr", leader]);
+            quire_fails(&["db", "import", text(&path), "--db", "app", "--force", "--http-addr", leader]);
         assert!(why.contains(printed), "{printed}: {why}");
     }
     let missing = dir.join("none");
@@ -647,7 +647,7 @@ fn an_import_resumes_under_a_new_leader_and_changes_nothing_if_its_node_dies() {
     let import_and_kill = |fixture: &mut Fixture, node: u64, victim: u64| {
         let http = &fixture.test.node(node).http;
         let mut import = Command::new(&programs().quire)
-            .args(["db", "import", text(&large), "--db", "goods", "--replace", "--http-addr", http])
+            .args(["db", "import", text(&large), "--db", "goods", "--force", "--http-addr", http])
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();

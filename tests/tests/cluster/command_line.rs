@@ -712,7 +712,7 @@ fn completions_and_man_pages_have_the_visible_commands() {
     for shell in ["bash", "zsh", "fish"] {
         let script = String::from_utf8(quire_tests::admin::quire(&["completions", shell]).stdout).unwrap();
         assert!(
-            script.contains("min-rows") && !script.contains("former spelling of quire backup"),
+            script.contains("min-rows") && !script.contains("plain SQLite app for the demo"),
             "{shell}: {script}"
         );
     }

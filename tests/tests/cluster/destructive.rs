@@ -68,7 +68,7 @@ fn a_forced_restore_overwrites_no_commit_to_a_database_that_it_did_not_name() {
     let app = test.open(1, "app");
     app.execute_batch(WRITE).unwrap();
     let why = std::thread::scope(|scope| {
-        let restore = ["restore", "--from", url, "--into", "--force", "--http-addr", &node.http];
+        let restore = ["restore", "--archive", url, "--into", "--force", "--http-addr", &node.http];
         let command = scope.spawn(move || quire_fails(&restore));
         let is_waiting = || node.database_status("app")["waiting"] == 1;
         test.wait("the command to wait for the write lock", || is_waiting() || command.is_finished());

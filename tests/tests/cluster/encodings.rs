@@ -31,7 +31,7 @@ fn a_database_may_be_replaced_by_one_of_another_encoding() {
         let script =
             format!("PRAGMA encoding='{encoding}'; CREATE TABLE t(a); INSERT INTO t VALUES('{encoding}')");
         Connection::open(&path).unwrap().execute_batch(&script).unwrap();
-        quire_json(&["db", "import", path.to_str().unwrap(), "--replace", "--http-addr", &nodes[0]]);
+        quire_json(&["db", "import", path.to_str().unwrap(), "--force", "--http-addr", &nodes[0]]);
         for address in &nodes {
             assert!(run(address, "/db/query", "SELECT a FROM t").contains(encoding));
             assert!(run(address, "/db/request", "SELECT a FROM t").contains(encoding));

@@ -93,7 +93,7 @@ impl Site {
 
     pub(crate) fn restored_rows(&self, url: &str, keys: &str) -> Result<String, String> {
         let out = self.0.path().join("out.db");
-        with_keys(keys, &["restore", "--from", url, "--db", "main", "--force", out.to_str().unwrap()])?;
+        with_keys(keys, &["restore", "--archive", url, "--db", "main", "--force", out.to_str().unwrap()])?;
         Ok(stock(&out, ROWS).unwrap())
     }
 }

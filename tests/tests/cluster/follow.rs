@@ -57,7 +57,7 @@ impl Shop {
     /// `quire changes shop` with these arguments, connecting to this node first.
     fn command(&self, node: u64, arguments: &[&str]) -> Command {
         let mut command = Command::new(&programs().quire);
-        command.args(["changes", DATABASE, "--http-addr", self.address(node)]).args(arguments);
+        command.args(["changes", "--db", DATABASE, "--http-addr", self.address(node)]).args(arguments);
         let errors = File::options().create(true).append(true).open(self.errors()).unwrap();
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors);
         command
@@ -290,7 +290,7 @@ fn a_webhook_is_served_by_one_node_at_a_time() {
             .args(["run", "--single=hook", "--restart", "--data-dir"])
             .arg(&shop.test.node(node).dir)
             .arg("--");
-        command.arg(&programs().quire).args(["changes", DATABASE, "--to", &receiver.url]);
+        command.arg(&programs().quire).args(["changes", "--db", DATABASE, "--to", &receiver.url]);
         command.env("QUIRE_HTTP_ADDR", shop.address(node)).stdin(Stdio::null());
         command.env("XDG_CACHE_HOME", shop.test.dir.path().join("cache"));
         let errors = File::create(shop.test.dir.path().join(format!("hook{node}"))).unwrap();
@@ -330,7 +330,7 @@ fn readers_are_refused_after_a_recovery_that_reuses_their_positions() {
     let lost = (0..10).map(|_| shop.write("INSERT INTO item DEFAULT VALUES")).max().unwrap();
     (2..=3).for_each(|node| shop.test.kill(node));
     let dir = shop.test.node(1).dir.display().to_string();
-    quire_json(&["recover", "--data-dir", &dir, "--yes-i-know-what-may-be-lost"]);
+    quire_json(&["recover", "--data-dir", &dir, "--yes"]);
     shop.test.start_node(1);
     while shop.write("INSERT INTO item DEFAULT VALUES") <= lost {}
 

@@ -218,9 +218,9 @@ fn rows_are_added_to_an_existing_table() {
     assert!(printed.contains("no column \"prize\""), "{printed}");
     let printed = importer.fails("more.csv", b"4,x\n5\n", &["--table", "orders"]);
     assert!(printed.contains("line 2: there are 1 columns"), "{printed}");
-    let printed = importer.fails("orders.csv", b"", &["--replace"]);
+    let printed = importer.fails("orders.csv", b"", &["--force"]);
     assert!(printed.contains("it has no rows"), "{printed}");
-    importer.import("orders.csv", b"id,item\n9,new\n", &["--replace"]);
+    importer.import("orders.csv", b"id,item\n9,new\n", &["--force"]);
     assert_eq!(importer.rows("SELECT * FROM orders"), json!([[9, "new"]]));
 }
 

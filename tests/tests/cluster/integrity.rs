@@ -315,6 +315,6 @@ fn an_archive_that_begins_amid_a_large_transaction_has_the_commit() {
     wait_archived();
 
     let restored = dir.path().join("restored.db");
-    quire_json(&["restore", "--from", &url, "--db", DATABASE, restored.to_str().unwrap()]);
+    quire_json(&["restore", "--archive", &url, "--db", DATABASE, restored.to_str().unwrap()]);
     assert_eq!(rows(&restored, "SELECT count(*) FROM big"), [ROWS.to_string()]);
 }

@@ -331,7 +331,7 @@ fn a_recovery_leaves_no_vacancy() {
     wait_intended_voters(&test, 1, "3");
     (1..=2).for_each(|id| test.kill(id));
     let dir = test.node(1).dir.display().to_string();
-    quire_json(&["recover", "--data-dir", &dir, "--yes-i-know-what-may-be-lost"]);
+    quire_json(&["recover", "--data-dir", &dir, "--yes"]);
     test.start_node(1);
     wait_intended_voters(&test, 1, "1");
     let new = test.cluster.add().unwrap();

@@ -208,7 +208,7 @@ impl S3 {
 
     /// The newest state, restored by Quire and, if the archive is plain, by Litestream.
     fn restore(&self) -> Vec<PathBuf> {
-        let (done, printed) = self.quire(&["restore", "--from", &URL, "--force", "ours.db"]);
+        let (done, printed) = self.quire(&["restore", "--archive", &URL, "--force", "ours.db"]);
         assert!(done && printed.contains("checksum verified"), "{printed}");
         let mut files = vec![self.dir.path().join("ours.db")];
         // Litestream doesn't retry broken connections.
@@ -268,7 +268,7 @@ fn an_archive_in_s3_is_written_and_restored() {
     store.await_archive();
     assert_rows(&store.restore(), 302);
     let mut list = store.with_key(&programs().quire, "wrong");
-    let (done, printed) = run(list.args(["restore", "--from", &URL, "--list"]));
+    let (done, printed) = run(list.args(["restore", "--archive", &URL, "--list"]));
     assert!(!done && printed.contains("SignatureDoesNotMatch"), "{printed}");
 }
 
@@ -300,7 +300,7 @@ fn only_https_needs_ca_certificates() {
     let list = |endpoint: String| {
         let mut list = store.with_key(&programs().quire, "secret");
         list.env("SSL_CERT_FILE", path("none")).env("SSL_CERT_DIR", path("none"));
-        run(list.env("AWS_ENDPOINT_URL", endpoint).args(["restore", "--from", &URL, "--list"]))
+        run(list.env("AWS_ENDPOINT_URL", endpoint).args(["restore", "--archive", &URL, "--list"]))
     };
     let (done, printed) = list(format!("http://{}", store.address));
     assert!(done, "{printed}");
@@ -385,7 +385,7 @@ fn a_crash_between_two_uploads_leaves_no_gap() {
     store.await_archive();
     wait("no error", || store.status("store.archive.error").is_null()).unwrap();
     assert_rows(&store.restore(), 3);
-    let (_, printed) = store.quire(&["restore", "--from", &URL, "--list", "--json"]);
+    let (_, printed) = store.quire(&["restore", "--archive", &URL, "--list", "--json"]);
     let list: Value = serde_json::from_str(&printed).unwrap();
     assert_eq!(list["archive"][0]["gaps"], json!([]), "{list}");
 }
@@ -453,7 +453,7 @@ fn a_snapshot_in_cold_storage_is_followed_by_a_new_one() {
     // Enough for a merge.
     let mut store = after_uploads(62);
     store.control("/faults", &json!({ "aged": 1 }));
-    assert!(!store.quire(&["restore", "--from", &URL, "--db", "main", "cold.db"]).0);
+    assert!(!store.quire(&["restore", "--archive", &URL, "--db", "main", "cold.db"]).0);
     // A new leader surveys the archive at once.
     store.start_node();
     wait("the gap", || store.status("store.archive.gaps") == 1).unwrap();
@@ -495,7 +495,7 @@ fn large_commits_share_an_upload() {
     assert!(journals <= 6, "{journals}");
     let content = |file: &Path| stock(file, CONTENT).unwrap();
     for (index, expected) in &states {
-        let (done, printed) = store.quire(&["restore", "--from", &URL, "--at", index, "--force", "at.db"]);
+        let (done, printed) = store.quire(&["restore", "--archive", &URL, "--at", index, "--force", "at.db"]);
         assert!(done && printed.contains("checksum verified"), "{printed}");
         assert_eq!(content(&store.dir.path().join("at.db")), expected.trim());
     }
@@ -573,7 +573,7 @@ fn a_database_whose_uploads_fail_does_not_stop_the_others() {
         assert!(response.is_done(), "{response:?}");
     };
     let restored_rows = |name: &str| {
-        let (done, _) = store.quire(&["restore", "--from", &URL, "--db", name, "--force", "ours.db"]);
+        let (done, _) = store.quire(&["restore", "--archive", &URL, "--db", name, "--force", "ours.db"]);
         done.then(|| stock(&store.dir.path().join("ours.db"), "SELECT count(*) FROM t").unwrap())
     };
     send("create", "");
@@ -606,7 +606,7 @@ fn a_database_whose_reads_fail_does_not_stop_the_others() {
         assert!(response.is_done(), "{response:?}");
     };
     let restored_rows = |store: &S3, name: &str| {
-        let (done, _) = store.quire(&["restore", "--from", &URL, "--db", name, "--force", "ours.db"]);
+        let (done, _) = store.quire(&["restore", "--archive", &URL, "--db", name, "--force", "ours.db"]);
         done.then(|| stock(&store.dir.path().join("ours.db"), "SELECT count(*) FROM t").unwrap())
     };
     send(&store, "create", "");
@@ -681,7 +681,7 @@ fn encrypted_archive(variables: &[(&'static str, &str)], key: &str) -> S3 {
     store.wait_writable();
     store.write(&rows(1));
     store.await_archive();
-    let (done, printed) = store.quire(&["restore", "--from", &URL, "ours.db"]);
+    let (done, printed) = store.quire(&["restore", "--archive", &URL, "ours.db"]);
     assert!(done, "{printed}");
     assert_rows(&[store.dir.path().join("ours.db")], 201);
     let all =
@@ -703,7 +703,7 @@ fn an_archive_is_encrypted_with_a_key_of_kms() {
     let error = || store.status("store.archive.error").to_string();
     wait("the remedy", || error().contains("check AWS_SSE_KMS_KEY_ID")).unwrap();
     store.variables.extend([(ENCRYPTION, "sse-c".into()), (CUSTOMER_KEY, "A".repeat(43) + "=")]);
-    let (done, printed) = store.quire(&["restore", "--from", &URL, "--list"]);
+    let (done, printed) = store.quire(&["restore", "--archive", &URL, "--list"]);
     assert!(!done && printed.contains("written without a customer's key"), "{printed}");
 }
 
@@ -724,7 +724,7 @@ fn an_archive_is_encrypted_with_a_customers_key() {
     ] {
         let mut restore = store.with_key(&programs().quire, "secret");
         restore.env_remove(variable).envs(value.map(|value| (variable, value)));
-        let (done, printed) = run(restore.args(["restore", "--from", &URL, "other.db"]));
+        let (done, printed) = run(restore.args(["restore", "--archive", &URL, "other.db"]));
         assert!(!done && printed.contains(remedy) && !printed.contains(&key), "{printed}");
     }
     // A node with another key neither starts empty, nor writes.
@@ -786,7 +786,7 @@ fn check_real_store(mut store: S3) {
     store.wait_writable();
     store.write(&rows(1));
     let verify = ["verify", "--archive", "--http-addr", &store.http()];
-    for arguments in [&verify[..], &["restore", "--from", store.url, "ours.db"]] {
+    for arguments in [&verify[..], &["restore", "--archive", store.url, "ours.db"]] {
         let (done, printed) = store.quire(arguments);
         assert!(done, "{printed}");
     }
@@ -884,10 +884,10 @@ fn a_copied_archive_is_restored() {
     store.control("/load", &json!({ "bucket": "own", "directory": own }));
     store.control("/save", &json!({ "bucket": "again", "directory": copy }));
     for url in &[&from, "s3://again/site/one", "s3://own"].map(location) {
-        let (done, printed) = store.quire(&["restore", "--from", url, "--force", "copy.db"]);
+        let (done, printed) = store.quire(&["restore", "--archive", url, "--force", "copy.db"]);
         assert!(done, "{url}: {printed}");
         assert_rows(&[store.dir.path().join("copy.db")], 2);
-        let (done, printed) = store.quire(&["restore", "--from", url, "--list"]);
+        let (done, printed) = store.quire(&["restore", "--archive", url, "--list"]);
         assert!(done && printed.contains("main"), "{url}: {printed}");
     }
 }
@@ -897,7 +897,7 @@ fn aws_variables_are_honored_and_missing_ones_reported() {
     let store = S3::start(&json!({}));
     let list = |variables: &[(&str, &str)]| {
         let mut quire = store.command(&programs().quire);
-        run(quire.args(["restore", "--from", &URL, "--list"]).envs(variables.iter().copied()))
+        run(quire.args(["restore", "--archive", &URL, "--list"]).envs(variables.iter().copied()))
     };
     let (done, printed) = list(&[("AWS_PROFILE", "backup")]);
     assert!(!done && printed.contains("AWS_ACCESS_KEY_ID") && printed.contains("AWS_PROFILE"), "{printed}");

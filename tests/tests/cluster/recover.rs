@@ -6,7 +6,7 @@ use quire_tests::cluster::{Members as _, NodeState as _, QUICK_ELECTIONS};
 use quire_tests::crash::{Fixture, have_app};
 use serde_json::Value;
 
-const YES: &str = "--yes-i-know-what-may-be-lost";
+const YES: &str = "--yes";
 
 fn write_some(fixture: &Fixture, count: usize) {
     let mut app = fixture.app(fixture.leader());

@@ -227,7 +227,7 @@ fn unmodified_apps_write_replicated_databases() {
         assert_eq!(stock(&dir.join("app.db.before-quire"), "SELECT count(*) FROM visit").unwrap(), "1");
 
         for _ in 0..2 {
-            let undone = machine.quire(&dir, &["run", "--undo", "--db", "app.db"]).output().unwrap();
+            let undone = machine.quire(&dir, &["run", "--eject", "--db", "app.db"]).output().unwrap();
             printed(&undone);
         }
         assert!(!dir.join("app.db").is_symlink() && !dir.join("app.db.before-quire").exists());
@@ -468,7 +468,7 @@ fn apps_with_the_same_file_name_do_not_share_a_database_by_accident() {
     node.end();
 }
 
-/// If an import is killed between any two steps, the next start completes it, and `--undo` reverts it.
+/// If an import is killed between any two steps, the next start completes it, and `--eject` reverts it.
 #[test]
 fn an_interrupted_import_is_completed_or_undone() {
     let machine = Machine::new();
@@ -510,7 +510,7 @@ fn an_interrupted_import_is_completed_or_undone() {
     rename(&kept, &importing);
     dangle();
     assert!(stock(&app, "SELECT a FROM t").is_err(), "it must not look like an empty database");
-    quire(&["run", "--undo", "--db", "app.db"]);
+    quire(&["run", "--eject", "--db", "app.db"]);
     assert!(!app.is_symlink() && !importing.exists());
     assert_eq!(stock(&app, "SELECT a FROM t; PRAGMA journal_mode").unwrap(), "1\nwal");
     node.signal(Signal::SIGTERM);

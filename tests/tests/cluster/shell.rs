@@ -94,7 +94,7 @@ fn statements_print_their_rows() {
     prints(address, &["DROP TABLE day;"], "");
     // No positional address: an argument that starts with a dot or contains spaces is a command.
     let mut command = Command::new(&programs().quire);
-    let output = command.args(["shell", "--node", address, "SELECT 1;", ".print two"]).output().unwrap();
+    let output = command.args(["shell", "--http-addr", address, "SELECT 1;", ".print two"]).output().unwrap();
     assert_eq!(String::from_utf8(output.stdout).unwrap(), "1\ntwo\n");
     let many = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c WHERE n<200000) SELECT n FROM c";
     assert_eq!(prints(address, &[many], "").lines().count(), 200_000);
@@ -251,10 +251,10 @@ fn dot_commands_read_and_write_files() {
 
     let ran = shell(address, &[&format!(".restore {backup}")], "");
     assert!(ran.status == 1 && ran.error.contains("--force"), "{ran:?}");
-    let script = format!("BEGIN;\n.restore --replace {backup}\nROLLBACK;\n");
+    let script = format!("BEGIN;\n.restore --force {backup}\nROLLBACK;\n");
     let ran = shell(address, &[], &script);
     assert!(ran.status == 1 && ran.error.contains("a transaction is open"), "{ran:?}");
-    let script = format!(".restore --replace {backup}\nSELECT count(*) FROM u;\n");
+    let script = format!(".restore --force {backup}\nSELECT count(*) FROM u;\n");
     assert!(prints(address, &[], &script).ends_with("\n1\n"));
 }
 

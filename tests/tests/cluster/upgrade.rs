@@ -77,7 +77,7 @@ fn every_state_of_an_archive_of_an_earlier_build_is_restored() {
             points_in_time.push(format!("@{}.{:03}", time / 1000, time % 1000));
         }
         for at in points_in_time {
-            let restored = ["restore", "--from", &url, "--db", database, "--at", &at, "--force"];
+            let restored = ["restore", "--archive", &url, "--db", database, "--at", &at, "--force"];
             let restored = quire_json(&[&restored[..], &[out.to_str().unwrap()]].concat());
             assert_eq!(restored["restored"][0]["index"], state["entry"], "{database} at {at}");
             assert_eq!(rows(&out, "SELECT count(*) FROM t"), [state["rows"].to_string()]);

@@ -104,7 +104,7 @@ fn upgrade_with(released: &Programs, machines: u64, store: &Store, steps: impl F
     {
         site.test.wait("the archive to have all uploads", || {
             let mut restore = Command::new(&programs().quire);
-            restore.args(["restore", "--from", &store.url(), "--db", database, "--force"]).arg(&copy);
+            restore.args(["restore", "--archive", &store.url(), "--db", database, "--force"]).arg(&copy);
             run_step(restore.envs(store.environment())).unwrap();
             let names = rows(&copy, &format!("SELECT replace(name, 'data/uploads/', '') FROM {table}"));
             served.keys().all(|name| names.contains(name))

@@ -39,7 +39,7 @@ fn texts(path: &Path) -> Vec<(PathBuf, String)> {
     }
 }
 
-/// The path in the repository and the Markdown of each page. Those without a title only point to a new place.
+/// The path in the repository and the Markdown of each page.
 fn pages() -> Vec<(String, String)> {
     let top = package_file("..");
     let files = SOURCES.into_iter().flat_map(|path| texts(&top.join(path)));

@@ -139,7 +139,17 @@ fn the_archive_restores_every_state() {
     let out = dir.path().join("restored.db");
     for (state, count) in states.iter().zip(1..) {
         let file = out.to_str().unwrap();
-        quire_json(&["restore", "--from", &url, "--force", file, "--db", "app", "--at", &state.to_string()]);
+        quire_json(&[
+            "restore",
+            "--archive",
+            &url,
+            "--force",
+            file,
+            "--db",
+            "app",
+            "--at",
+            &state.to_string(),
+        ]);
         assert_eq!(orders(&out), (1..=count).collect());
     }
 }

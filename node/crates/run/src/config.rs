@@ -35,7 +35,7 @@ pub struct RunConfig {
     pub name: Option<String>,
     /// Replace the link at the path of --db, or the links below --dir, by ordinary files with the current
     /// content.
-    #[arg(long, alias = "undo", requires = "databases", conflicts_with_all = ["app", "restart"])]
+    #[arg(long, requires = "databases", conflicts_with_all = ["app", "restart"])]
     pub eject: bool,
     /// With --eject: use this node's replica without waiting for the cluster. It may lack the newest commits.
     #[arg(long, requires = "eject", conflicts_with = "app")]

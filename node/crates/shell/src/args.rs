@@ -16,7 +16,7 @@ pub struct ShellArgs {
     #[arg(value_name = "SQL")]
     pub sql: Vec<String>,
     /// The same as ADDRESS.
-    #[arg(long, alias = "node", env = "QUIRE_HTTP_ADDR", value_name = "HOST:PORT")]
+    #[arg(long, env = "QUIRE_HTTP_ADDR", value_name = "HOST:PORT")]
     #[arg(default_value = LOCAL_NODE, value_parser = local_node::resolve)]
     pub http_addr: String,
     /// The database [default: the setting default-db, main, or the only one].

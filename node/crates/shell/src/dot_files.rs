@@ -121,9 +121,7 @@ pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError>
 }
 
 pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
-    let (is_forced, operands) = extract_flag(args, "--force");
-    let (has_former_flag, operands) = extract_flag(&operands, "--replace");
-    let should_replace = is_forced || has_former_flag;
+    let (should_replace, operands) = extract_flag(args, "--force");
     let [file] = operands.as_slice() else { return usage_error() };
     shell.check_not_diverged()?;
     shell.session.check_not_historical(".restore")?;

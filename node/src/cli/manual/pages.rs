@@ -26,9 +26,8 @@ pub(super) struct Section {
     pub(super) text: &'static str,
 }
 
-/// All pages but those without a title, which only point to a page that has moved.
 pub(super) fn all() -> impl Iterator<Item = &'static ManualPage> {
-    PAGES.iter().filter(|page| page.text.starts_with("# "))
+    PAGES.iter()
 }
 
 /// Finds a page by its name or its path.

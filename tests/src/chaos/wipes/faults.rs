@@ -171,7 +171,7 @@ impl Run<'_> {
         ensure!(copied?.success(), "{original} was not copied");
         if self.site.nodes.len() > 1 {
             let dir = copy.volume.display().to_string();
-            quire_json(&["recover", "--data-dir", &dir, "--yes-i-know-what-may-be-lost"]);
+            quire_json(&["recover", "--data-dir", &dir, "--yes"]);
         }
         self.site.set_clock(&mut copy, round.skew_days)?;
         copy.start(&[])?;

@@ -289,7 +289,7 @@ impl<'a> Site<'a> {
             self.lose(node, false)?;
         }
         let dir = survivor.volume.display().to_string();
-        quire_json(&["recover", "--data-dir", &dir, "--yes-i-know-what-may-be-lost"]);
+        quire_json(&["recover", "--data-dir", &dir, "--yes"]);
         survivor.start(&[])?;
         self.nodes.push(survivor);
         Ok(())

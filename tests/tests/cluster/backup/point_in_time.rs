@@ -111,7 +111,7 @@ fn shell_backup(address: &str, good: &str, dir: &Path) {
 fn revert_tables(address: &str, good: &str) {
     let revert = |tables: &[&str]| {
         let flags = tables.iter().flat_map(|table| ["--table", table]);
-        let rest = ["db", "revert", "shop", "--at", good, "--http-addr", address];
+        let rest = ["db", "revert", "--db", "shop", "--at", good, "--http-addr", address];
         rest.into_iter().chain(flags).map(str::to_owned).collect::<Vec<_>>()
     };
     let refused = |tables: &[&str], expected: &str| {
@@ -126,7 +126,7 @@ fn revert_tables(address: &str, good: &str) {
     refused(&["orders"], "rows of lines would violate a foreign key (1)");
     assert_eq!(rows(address, "SELECT count(*) FROM orders"), json!([[2]]), "nothing was changed");
 
-    let arguments = [revert(&["Orders"]), vec!["--force".into()]].concat();
+    let arguments = [revert(&["Orders"]), vec!["--skip-checks".into()]].concat();
     let done = quire_json(&arguments.iter().map(String::as_str).collect::<Vec<_>>());
     assert_eq!(done["tables"], json!([{ "table": "orders", "rows": 3, "before": 2 }]));
     assert_eq!(
@@ -193,7 +193,7 @@ fn restore_cluster(address: &str, url: &str, dir: &Path) {
 
     let is_archived = || get(address, "/status?key=store.archive").json()["recorded"].as_u64() >= Some(last);
     there.wait("the archive to know of all databases", is_archived);
-    let restore = ["restore", "--from", url, "--all", "--into", "--http-addr", &node];
+    let restore = ["restore", "--archive", url, "--all", "--into", "--http-addr", &node];
     for skipped in [false, true] {
         let output = quire(&restore);
         let expected = String::from_utf8(output.stderr).unwrap();

@@ -33,7 +33,7 @@ const LARGE: &str = "INSERT INTO item SELECT value, hex(zeroblob(50000)) FROM js
 fn a_filter_follows_a_migration() {
     let (_dir, shop) = archived("--changes-mib 1");
     let from = shop.write("INSERT INTO item VALUES (1, 'tea'), (2, 'milk')").to_string();
-    let follower = shop.follow(1, &["--follow", "--from", &from, "--tables", "item"]);
+    let follower = shop.follow(1, &["--follow", "--from", &from, "--table", "item"]);
     let lines = follower.until(migrate(&shop).1);
     assert_eq!(ids(&lines), [1, 2]);
     assert_eq!(lines, history(&shop, &format!("from={from}&tables=item"))[..2]);
@@ -50,7 +50,7 @@ fn without_an_archive_a_filter_fails_at_a_large_rename() {
     let shop = Shop::start(1, &["--changes-mib 1"]);
     shop.write(LARGE);
     let (dropped, renamed) = migrate(&shop);
-    let mut command = shop.command(1, &["--follow", "--from", &dropped.to_string(), "--tables", "item"]);
+    let mut command = shop.command(1, &["--follow", "--from", &dropped.to_string(), "--table", "item"]);
     let output = command.output().unwrap();
     assert!(!output.status.success(), "{output:?}");
     // Only progress lines from before the rename may have been printed.
@@ -70,7 +70,7 @@ fn a_missing_table_is_reported() {
     let (_dir, shop) = archived("");
     let from = shop.write("INSERT INTO item VALUES (1, 'tea')").to_string();
     let receiver = Receiver::start(|_| Some(200));
-    let common = ["changes", DATABASE, "--http-addr", shop.address(1), "--tables", "ITEM,later"];
+    let common = ["changes", "--db", DATABASE, "--http-addr", shop.address(1), "--table", "ITEM,later"];
     let to = ["--to", &receiver.url];
     for how in [&["--follow"][..], &["--follow", "--from", "0"], &["--snapshot"], &["--from", &from], &to] {
         let printed = quire_fails(&[&common, how].concat());
@@ -79,13 +79,13 @@ fn a_missing_table_is_reported() {
     let diff = get(shop.address(1), &format!("/db/diff?db={DATABASE}&from={from}&paired&tables=later"));
     assert!(diff.status == 400 && diff.body.contains("no table later"), "{diff:?}");
 
-    let early = shop.follow(1, &["--follow", "--tables", "later", "--allow-missing"]);
+    let early = shop.follow(1, &["--follow", "--table", "later", "--allow-missing"]);
     early.begin();
     shop.write("CREATE TABLE later AS SELECT 7 AS id");
     let dropped = shop.write("DROP TABLE later");
     assert_eq!(ids(&early.until(dropped)), [7]);
     // A table that no longer exists is valid for a reader that starts while it did.
-    let late = shop.follow(1, &["--follow", "--from", &from, "--tables", "later"]);
+    let late = shop.follow(1, &["--follow", "--from", &from, "--table", "later"]);
     late.until(dropped);
     assert_eq!(ids(&late.until(shop.write("CREATE TABLE later AS SELECT 8 AS id"))), [7, 8]);
 }

@@ -476,7 +476,7 @@ fn a_directory_takes_over_the_links_of_db_and_becomes_ordinary_files_again() {
         "-ec",
         "mv data/a.db data/b.db; sqlite3 data/c.db 'CREATE TABLE t AS SELECT 2 AS a'",
     ]);
-    run(&["--undo", "--dir", "data"]);
+    run(&["--eject", "--dir", "data"]);
     for (file, value) in [("data/b.db", "1"), ("data/c.db", "2")] {
         assert!(!dir.join(file).is_symlink());
         assert_eq!(stock(&dir.join(file), "SELECT a FROM t").unwrap(), value);

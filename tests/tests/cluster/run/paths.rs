@@ -43,7 +43,7 @@ fn an_app_finds_no_database_until_it_has_created_one() {
     let quire = |arguments: &[&str]| machine.quire(&dir, arguments).output().unwrap();
     printed(&quire(&["run", "--db", "new.db", "--", "true"]));
     assert!(dir.join("new.db").is_symlink());
-    printed(&quire(&["run", "--undo", "--db", "new.db"]));
+    printed(&quire(&["run", "--eject", "--db", "new.db"]));
     assert!(!dir.join("new.db").is_symlink());
 }
 
@@ -90,7 +90,7 @@ fn a_replaced_database_is_reported_and_usable() {
     assert!(text.contains("links to the replicated database app"), "{text}");
     let archive = format!("file://{}", dir.join("archive").display());
     std::fs::create_dir(dir.join("archive")).unwrap();
-    let text = refused(&quire(&["restore", "--from", &archive, "--force", "app.db"]));
+    let text = refused(&quire(&["restore", "--archive", &archive, "--force", "app.db"]));
     assert!(text.contains("--into --db app"), "{text}");
 
     stock(&dir.join("restored.db"), "CREATE TABLE t(a); INSERT INTO t VALUES (2)").unwrap();
@@ -113,7 +113,7 @@ fn a_replaced_database_is_reported_and_usable() {
     assert_eq!(stock(&earlier, "SELECT a FROM t").unwrap(), "1");
 }
 
-/// Stopping the app on all machines also stops the nodes. Regression: the first `--undo` waited for 40 s, and failed
+/// Stopping the app on all machines also stops the nodes. Regression: the first `--eject` waited for 40 s, and failed
 /// with "Error code 5130".
 #[test]
 fn undo_waits_for_a_quorum_and_restores_an_ordinary_file() {
@@ -133,7 +133,7 @@ fn undo_waits_for_a_quorum_and_restores_an_ordinary_file() {
     }
 
     let undo = |machine: &Machine| {
-        let mut command = machine.quire(&machine.app_dir("app"), &["run", "--undo", "--db", "app.db"]);
+        let mut command = machine.quire(&machine.app_dir("app"), &["run", "--eject", "--db", "app.db"]);
         let errors = File::create(machine.log()).unwrap();
         KillOnDrop(command.stderr(errors).spawn().unwrap())
     };
