@@ -57,7 +57,7 @@ fn print(args: &ChangesArgs, to: &str) -> anyhow::Result<()> {
     let (from, to) = (escape(from), escape(to));
     let path = format!("/db/changes?{}&from={from}&to={to}{key}&timeout=10m", base_query(args));
     let response = client.open_long(&path)?;
-    let mut lines = Lines::new(nodes::check_exact(&client, response, args.exact)?.into_body().into_reader());
+    let mut lines = Lines::new(response.into_body().into_reader());
     let mut out = io::stdout().lock();
     loop {
         let incomplete = || format!("{} did not send all changes", client.address());
@@ -151,7 +151,6 @@ fn new_reader(args: &ChangesArgs) -> anyhow::Result<Live> {
     Ok(Live {
         nodes: FeedNodes::from_args(&args.client)?,
         base_query: base_query(args),
-        exact: args.exact,
         tables_validated: false,
         last: None,
         epoch: None,

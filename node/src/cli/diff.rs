@@ -100,13 +100,7 @@ pub(super) fn paired(
     selection: &str,
     limit: u32,
 ) -> anyhow::Result<Value> {
-    let response = request(client, name, range, &format!("&paired&limit={limit}{selection}"))?;
-    ensure!(
-        response["from"]["index"].is_u64(),
-        "{} is too old to show these changes; upgrade it",
-        client.address()
-    );
-    Ok(response)
+    request(client, name, range, &format!("&paired&limit={limit}{selection}"))
 }
 
 /// Like `paired`, for one commit. All databases share the log, so the index may belong to another database.

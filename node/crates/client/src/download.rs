@@ -106,7 +106,7 @@ pub fn fetch(client: &Client, path: &str) -> anyhow::Result<Response<Body>> {
     }
     if path.contains("&at=") && !response.headers().contains_key("x-quire-at") {
         // rqlite ignores unknown parameters, and would send the current state.
-        bail!("{} doesn't support --at; upgrade that node, or use quire restore --archive", client.address());
+        bail!("{} doesn't support --at, as it isn't a Quire node", client.address());
     }
     Ok(response)
 }

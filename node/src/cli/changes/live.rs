@@ -6,7 +6,7 @@
 //! the archive, if there is one.
 
 use super::lines::{LineHead, LineSink, Lines};
-use super::nodes::{FeedNodes, FollowError, check_exact, check_response};
+use super::nodes::{FeedNodes, FollowError, check_response};
 use super::position::Position;
 use anyhow::{Context as _, bail};
 use quire_node_client::query::escape;
@@ -35,8 +35,6 @@ pub(super) struct Live {
     pub(super) nodes: FeedNodes,
     /// The query parameters that all requests share, such as `db=NAME&tables=a,b`.
     pub(super) base_query: String,
-    /// Whether `base_query` requests exact values.
-    pub(super) exact: bool,
     /// Whether a node has accepted the requested tables. After that, a migration may drop them for a while.
     pub(super) tables_validated: bool,
     /// The index of the last entry that was delivered. If `None`, the reader starts with the next transaction.
@@ -147,14 +145,8 @@ impl Live {
         response_timeout: Duration,
         idle_timeout: Duration,
     ) -> Result<Response<Body>, FollowError> {
-        let exact = self.exact;
-        self.nodes.request(|client| {
-            check_exact(
-                client,
-                check_response(client, client.stream(path, response_timeout, idle_timeout))?,
-                exact,
-            )
-        })
+        self.nodes
+            .request(|client| check_response(client, client.stream(path, response_timeout, idle_timeout)))
     }
 
     fn open(&mut self) -> Result<impl Read + use<>, FollowError> {

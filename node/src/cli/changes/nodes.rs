@@ -148,19 +148,6 @@ impl FeedNodes {
     }
 }
 
-/// Rejects the response of a node that has ignored a request for exact values.
-pub(super) fn check_exact(
-    client: &Client,
-    response: Response<Body>,
-    exact: bool,
-) -> Result<Response<Body>, FollowError> {
-    if exact && !response.headers().contains_key("x-quire-exact") {
-        let why = format!("{} runs a version of Quire without --exact: upgrade it", client.address());
-        return Err(FollowError { status: Some(400), why });
-    }
-    Ok(response)
-}
-
 /// Returns the response if its status is 2xx, and otherwise its error.
 pub(super) fn check_response(
     client: &Client,

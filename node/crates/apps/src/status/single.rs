@@ -54,7 +54,8 @@ pub(super) fn single_status(
     status
 }
 
-/// Where the app runs, if its runner or node sends no report. `claims` has each one with the node that knows it.
+/// Where the app runs, if no report says so: its node doesn't respond, or its runner is reconnecting.
+/// `claims` has each one with the node that knows it.
 fn locate_by_claim(
     claims: &[(u64, &ClaimReport)],
     connected: &[ReportedRunner<'_>],
@@ -121,9 +122,7 @@ fn add_standby(status: &mut AppStatus, id: u64, connected: &[ReportedRunner<'_>]
         status.obstacles.insert(id.to_string(), "its last start has failed".into());
         return;
     }
-    // A runner that is too old to report is known only by its request for the claim.
-    let is_ready = own.is_empty() || own.iter().any(|runner| runner.is_ready_standby(data));
-    if !is_ready {
+    if !own.iter().any(|runner| runner.is_ready_standby(data)) {
         status.obstacles.extend(own.first().map(|runner| (id.to_string(), why_not_ready(runner, data))));
         return;
     }

@@ -62,12 +62,12 @@ fn a_move_does_not_revive_old_failures() {
 }
 
 #[test]
-fn claims_locate_an_app_whose_command_or_node_is_older() {
+fn claims_locate_an_app_without_a_report() {
     let claims = |holder, since| vec![ClaimReport { app: "shop".into(), holder: Some(holder), since }];
-    let old_runner = app([NodeApps { claims: claims(1, Some(7)), ..NodeApps::default() }]);
-    assert_eq!((old_runner.state, old_runner.since), (AppState::Running, Some(7)));
-    let old_node = app([NodeApps { claims: claims(2, None), ..node(None, &[]) }]);
-    assert_eq!((old_node.state, old_node.node.as_deref()), (AppState::Running, Some("2")));
+    let unreported = app([NodeApps { claims: claims(1, Some(7)), ..NodeApps::default() }]);
+    assert_eq!((unreported.state, unreported.since), (AppState::Running, Some(7)));
+    let unreachable = app([NodeApps { claims: claims(2, None), ..node(None, &[]) }]);
+    assert_eq!((unreachable.state, unreachable.node.as_deref()), (AppState::Running, Some("2")));
     let backoff = app([NodeApps { claims: claims(1, Some(7)), ..node(None, &[1]) }]);
     assert_eq!(backoff.state, AppState::Down);
 }
