@@ -50,7 +50,7 @@ struct Notified {
     faults: BTreeSet<FindingId>,
     /// The sequence number of the last failover.
     failover: u64,
-    /// The same for the last failure of a job. Versions up to 0.6.0 lack this key.
+    /// The same for the last failure of a job. Events that 0.6.0 or earlier has stored lack this key.
     #[serde(default)]
     job_failure: u64,
 }
@@ -110,7 +110,6 @@ impl DueMessage {
         let failovers =
             recent().filter(|it| it.kind == EventKind::AppFailover && it.sequence > last.failover);
         let failovers = Vec::from_iter(failovers);
-        // A node of 0.6.0 or earlier passes such an event on without its kind.
         let (known_jobs, failed_jobs): (Vec<_>, Vec<_>) = recent()
             .filter(|it| it.subject.starts_with(JOB_PREFIX))
             .partition(|it| it.sequence <= last.job_failure);
