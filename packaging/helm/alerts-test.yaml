@@ -13,7 +13,7 @@ tests:
             exp_annotations:
               summary: No node of Quire is being scraped.
               runbook_url: docs/alerts.md#quirenometrics
-  # Regression: one cluster's metrics hid the loss of another.
+  # One cluster's metrics don't hide the loss of another.
   - interval: 1m
     input_series:
       - {series: 'up{job="quire",instance="a"}', values: 1x4 0x25}

@@ -173,7 +173,7 @@ def edit_secret(release: str) -> Any:
 
 
 def check_degraded_upgrades(release: str, chart: Path) -> None:
-    """Regression: an upgrade stopped a second pod while one was down, and a rollback restored a revoked key."""
+    """An upgrade stops no second pod while one is down, and a rollback doesn't restore a revoked key."""
     run("helm", "install", release, str(chart), "--set=image.tag=a")
     settle(release, ["a", "a", "a"])
     secret = edit_secret(release)

@@ -495,7 +495,7 @@ mod tests {
         assert_eq!(schedule.skipped_slots(&status(4, Some(2), 7), 1), 0);
     }
 
-    /// Regression: the old leader had no schedule yet, and campaigned immediately.
+    /// It must not campaign immediately, even though it has no schedule yet.
     #[test]
     fn the_old_leader_waits_for_its_successor() {
         let mut schedule = Schedule::default();

@@ -311,7 +311,6 @@ mod tests {
         }
     }
 
-    /// Regression: a full disk left a partial or empty key file.
     #[test]
     fn a_key_that_could_not_be_written_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();

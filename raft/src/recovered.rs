@@ -92,7 +92,7 @@ mod tests {
         }
     }
 
-    /// Regression: a file of a newer version was reported as corrupt, with the advice to remove the member.
+    /// A file of a newer version isn't corrupt, and is no reason to remove the member.
     #[test]
     fn a_newer_version_is_reported_with_its_remedy() {
         let text = encode(&[]).replace("version 1", "version 2");

@@ -236,7 +236,7 @@ mod tests {
         assert_eq!([2, 3].map(|id| timing.member_timeout(id)), [1000, 3000].map(ms));
     }
 
-    /// Regression: all writers waited for two round trips to a member whose link had degraded to seconds.
+    /// One member whose link has degraded to seconds must not hold up all writers.
     #[test]
     fn the_wait_for_a_slow_member_is_capped() {
         let measured =

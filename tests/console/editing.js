@@ -188,7 +188,7 @@ function filters({ browser }) {
   });
 }
 
-/** Regression: after another client's migration, values were shown and exported under the old names. */
+/** After another client's migration, values are shown and exported under the current column names. */
 function migrations({ browser }) {
   const setup = ['CREATE TABLE t(nickname, password, city)', "INSERT INTO t VALUES('ann', 'secret', 'Leeds')"];
   return inDatabase(browser, 'migrations', setup, '#table/migrations/t', async (page, values) => {
@@ -203,7 +203,7 @@ function migrations({ browser }) {
   });
 }
 
-/** Regression: an edit or a delete hit the row that had since got the rowid of the one on the page. */
+/** An edit or a delete is refused if another row has taken the rowid of the one on the page. */
 function replacedRows({ browser }) {
   // No value may keep an unchanged row from being saved, not even text that isn't UTF-8.
   const insert = (name) => `INSERT INTO t VALUES(1, '${name}', 'Leeds', zeroblob(2000), 0.1 + 0.2, CAST(x'ff' AS TEXT))`;
@@ -244,7 +244,7 @@ function replacedRows({ browser }) {
     await isDiscarded('its definition has changed: city to Rome');
     await type(page, 0, 2, 'York');
     await reload(page);
-    // Regression: a row that an app kept updating could never be saved.
+    // After the warning, a row can be saved even if an app keeps updating it.
     await values('UPDATE t SET r = 1');
     await click(page, 'Save…');
     await page.locator('dialog [type=submit]').click();
@@ -255,7 +255,7 @@ function replacedRows({ browser }) {
   });
 }
 
-/** Regression: the filter was dropped, so the page and its export had all rows. */
+/** A filter on a renamed column is an error, so that neither the page nor its export silently includes all rows. */
 function renamedFilter({ browser }) {
   const setup = ['CREATE TABLE t(nick)', "INSERT INTO t VALUES('ann'), ('bob')"];
   return inDatabase(browser, 'renamed', setup, '#table/renamed/t/nick/isnot/ann', async (page, values) => {

@@ -175,7 +175,7 @@ mod tests {
     use super::*;
     use nix::unistd::{Uid, chown, geteuid};
 
-    /// Regression: `quire run` started a second node beside that of the service.
+    /// `quire run` must not start a second node beside that of the service.
     #[test]
     fn apps_are_served_by_the_service_unless_their_user_has_a_node() {
         let dir = tempfile::tempdir().unwrap();
@@ -224,7 +224,6 @@ mod tests {
         }
     }
 
-    /// Regression: a file with a placeholder was refused, though a flag gave the value.
     #[test]
     fn an_empty_path_in_the_file_is_refused_unless_a_flag_replaces_it() {
         let dir = tempfile::tempdir().unwrap();
@@ -238,7 +237,7 @@ mod tests {
         assert!(read("auth = ''").unwrap_err().to_string().contains("is empty"));
     }
 
-    /// Regression: each working directory got a new, empty cluster in a directory named `~`.
+    /// Taken literally, `~` names a different directory, and so a new cluster, in each working directory.
     #[test]
     fn a_tilde_is_refused() {
         let error =

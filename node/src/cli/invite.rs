@@ -150,7 +150,6 @@ mod tests {
         drop(held);
     }
 
-    /// Regression: an invitation contained a node's former address.
     #[test]
     fn an_invitation_has_the_current_address_of_a_moved_node() {
         let nodes = serde_json::json!([{ "id": "1", "addr": "10.0.0.1:4002" }, { "id": "2", "addr": "10.0.0.2:4002" }]);

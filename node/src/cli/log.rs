@@ -152,7 +152,6 @@ mod tests {
         assert!(!is_on("quire_node_engine::gate") && !is_on("quire_node_server::api"));
     }
 
-    /// Regression: a blocked standard error stalled the whole node.
     #[test]
     fn a_blocked_output_drops_lines_without_blocking() {
         const LINES: usize = 4 * MAX_QUEUED_BYTES / 1024;
@@ -167,7 +166,7 @@ mod tests {
         assert!(lines.take(kept).map(|line| line.unwrap().trim().parse::<usize>().unwrap()).is_sorted());
     }
 
-    /// Regression: a client could forge any line in the node's log, such as one of the alarms of the operations manual.
+    /// An event can quote a client's text, which must not be able to forge a line of the node's log, such as an alarm.
     #[test]
     fn text_in_an_event_begins_no_line() {
         let mut out = Vec::new();

@@ -682,8 +682,7 @@ fn every_prefix_of_an_unsynced_write_opens() {
     });
 }
 
-/// Regression: a leader kept 1 MiB for each part of a VACUUM that had changed a page: many times what the cache may
-/// hold.
+/// A small entry, such as a part of a VACUUM, can arrive in a buffer of 1 MiB, which the cache's limit doesn't count.
 #[test]
 fn an_entry_does_not_retain_its_receive_buffer() {
     struct Received {
@@ -725,7 +724,7 @@ fn entries_stream_reads_in_pieces() {
     });
 }
 
-/// Regression: the cache grew to its limit, so each of the first 15,000 commits touched new memory.
+/// The cache drops them before it reaches its limit, so that commits reuse memory.
 #[test]
 fn old_committed_entries_are_read_from_the_disk() {
     run(async {

@@ -166,7 +166,7 @@ async fn snapshots_wait_for_openraft_and_early_failures_reach_it() {
     log.close(Duration::from_secs(60)).await;
 }
 
-/// Regression: openraft held the commands of all committed entries in memory while the state machine was busy.
+/// openraft holds all committed entries in memory while the state machine is busy, so they must not carry their commands.
 #[tokio::test]
 async fn commands_are_read_only_when_they_are_applied() {
     let dir = tempfile::tempdir().unwrap();

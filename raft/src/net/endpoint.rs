@@ -260,7 +260,7 @@ mod tests {
     use crate::Peer;
     use tokio::runtime::Builder;
 
-    /// Regression: a request to a restarted node's address waited for its timeout.
+    /// A request to its address must not have to wait for a timeout.
     #[test]
     fn a_restarted_node_resets_the_connections_of_its_previous_process() {
         let config = |id, address| {

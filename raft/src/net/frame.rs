@@ -162,7 +162,6 @@ mod tests {
     use crate::net::tls::node_name;
     use crate::{ClusterKey, Peer, RaftConfig};
 
-    /// Regression: a failed request was logged as "connection lost: connection lost".
     #[test]
     fn a_lost_connection_is_reported_with_its_cause() {
         let cause = quinn::ConnectionError::TimedOut;
@@ -172,7 +171,7 @@ mod tests {
         assert_eq!(write.to_string(), cause.to_string());
     }
 
-    /// Regression: both ends dropped a stream before they had read its end, and woke the peer with STOP_SENDING.
+    /// Dropping a stream before its end is read sends STOP_SENDING, which wakes the peer needlessly.
     #[tokio::test]
     async fn a_round_trip_sends_no_stop_sending_frame() {
         let dir = tempfile::tempdir().unwrap();

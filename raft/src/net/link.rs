@@ -642,7 +642,7 @@ mod tests {
         flows.lock().unwrap().iter().position(|(_, back)| back.local_addr().unwrap() == source).unwrap()
     }
 
-    /// Regression: a peer behind a stale NAT entry never came back.
+    /// A stale NAT entry can have this effect.
     #[tokio::test]
     async fn a_peer_that_never_hears_the_own_port_is_reached_from_another() {
         assert_ne!(connect_through(|port, _| port > 0).await, 0);

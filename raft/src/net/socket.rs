@@ -153,7 +153,7 @@ mod tests {
     use std::future::poll_fn;
     use std::time::Duration;
 
-    /// Regression: eight or more jumbo packets in one call were lost.
+    /// A burst of jumbo packets must stay within the size that one system call can send.
     #[tokio::test]
     async fn the_largest_burst_of_the_largest_packets_arrives() {
         let [from, to] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());

@@ -130,8 +130,8 @@ async fn calls_and_closed_streams_to_a_silent_peer_time_out() {
     tokio::time::timeout(LONG, all).await.unwrap();
 }
 
-/// Regression: an acknowledgement that arrived after the conflict counted towards a majority, although the member had
-/// lost the entry.
+/// A member that reports a conflict has lost the entry, so an acknowledgement that arrives later must not count towards a
+/// majority.
 #[tokio::test]
 async fn an_acknowledgement_from_before_a_rollback_does_not_count() {
     let mut fixture = Fixture::new(LONG).await;

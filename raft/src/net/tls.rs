@@ -190,7 +190,6 @@ mod tests {
         assert_eq!(tls.client.alpn_protocols, tls.server.alpn_protocols);
     }
 
-    /// Regression: each restart of a node filled the other nodes' logs with refusals.
     #[test]
     fn a_peer_shutdown_is_not_a_refusal() {
         use quinn::{ConnectionError, TransportErrorCode};

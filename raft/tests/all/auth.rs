@@ -202,7 +202,7 @@ fn request(from: u64, body: &[u8]) -> Vec<u8> {
     stream(3, from, body)
 }
 
-/// Regression: a node of another cluster with the same key and ids followed the leader, with its own entries.
+/// Another cluster can have the same key and node ids, but its nodes have different entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_of_another_incarnation_gets_no_entry_and_no_response() {
     let tmp = tempfile::tempdir().unwrap();

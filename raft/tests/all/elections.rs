@@ -70,7 +70,7 @@ async fn a_proposal_for_one_term_is_not_appended_in_a_later_one() {
     shut_down(&nodes).await;
 }
 
-/// Regression: a delayed vote request of an earlier leader's transfer could depose a live leader.
+/// A delayed vote request from an earlier leader's transfer must not depose a live leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_transfer_by_the_present_leader_gets_a_vote() {
     let tmp = tempfile::tempdir().unwrap();
@@ -185,7 +185,7 @@ async fn after_a_silent_leader_only_members_that_respond_are_presumed_up() {
     zone.shutdown_background();
 }
 
-/// Regression: the confirmations of reads kept the followers from electing a successor.
+/// The messages that confirm reads must not keep the followers from electing a successor.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_do_not_delay_the_election_after_a_failed_transfer() {
     let tmp = tempfile::tempdir().unwrap();

@@ -236,7 +236,7 @@ fn joint_configuration(nodes: &[Node], groups: [&[NodeId]; 2]) -> Vec<u8> {
     [vec![1], numbers(&[1, 9]), vec![1, 0, 0], count(1), entry].concat()
 }
 
-/// Regression: the joint configuration stayed forever, so that three voters couldn't lose one.
+/// While this joint configuration lasts, three voters can't tolerate the loss of either of the two that are in both halves.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_joint_configuration_of_an_earlier_version_is_ended() {

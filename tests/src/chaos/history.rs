@@ -106,7 +106,6 @@ impl History {
 mod tests {
     use super::*;
 
-    /// Regression: these errors were counted as ordinary refusals.
     #[test]
     fn corruption_errors_are_recognized() {
         let refused = |why: &str| Outcome::Refused(why.into()).shows_corruption();

@@ -38,8 +38,8 @@ fn pipelined_histories_are_consistent_under_faults() {
     }
 }
 
-/// Regression: a write transaction that changed no page succeeded on whatever state its node had. The other short runs
-/// have too few of the faults that leave a node with an outdated lease.
+/// A write transaction must see the current state even if it changes no page. The other short runs have too few of the
+/// faults that leave a node with an outdated lease.
 #[test]
 fn histories_are_consistent_with_outdated_leases() {
     if !have_app() {
@@ -59,7 +59,6 @@ fn histories_are_consistent_with_outdated_leases() {
     }
 }
 
-/// Regression: a node never wrote a database again after a snapshot had skipped a part of its transaction.
 #[test]
 fn a_follower_writes_after_a_snapshot_has_skipped_its_part() {
     if !have_app() {
@@ -204,7 +203,7 @@ fn rows_and_files_are_reverted_together() {
     the_whole_app_survives(&[Revert::Interrupted(2500), Revert::Undone].map(Fault::Revert));
 }
 
-/// Regression: the revert was requested while the move waited for its worker, and was rightly refused.
+/// A revert is refused during a move, so the harness must wait for the move to end even after its client has left.
 #[test]
 fn a_revert_follows_a_move_whose_client_has_left() {
     use single::plan::{Fault, Revert};
@@ -231,7 +230,7 @@ fn starts_follow_the_rules(scenarios: &[Scenario]) {
     a_light_app_survives(&Vec::from_iter(scenarios.iter().copied().map(single::plan::Fault::Start)));
 }
 
-/// Regression: only a move noticed a start that responded with 500.
+/// A start that responds with 500 counts as failed even outside a move.
 #[test]
 fn a_failed_start_goes_to_a_sound_standby() {
     starts_follow_the_rules(&[
@@ -245,7 +244,7 @@ fn a_failed_start_goes_to_a_sound_machine_that_returns() {
     starts_follow_the_rules(&[Scenario(Defect::Errors, Scope::Standbys, Event::KillMachine)]);
 }
 
-/// Regression: the move returned to its machine, which started the broken release too.
+/// The machine that the app returns to must not start the broken release too.
 #[test]
 fn a_failed_deploy_returns_to_its_release_and_variables() {
     starts_follow_the_rules(&[
@@ -254,7 +253,7 @@ fn a_failed_deploy_returns_to_its_release_and_variables() {
     ]);
 }
 
-/// Regression: an app that responded with 503 for 8 s of its start was reported as unhealthy.
+/// The app responds with 503 for the first seconds of its start.
 #[test]
 fn a_slow_start_fails_neither_the_status_nor_a_request() {
     starts_follow_the_rules(&[Scenario(Defect::Slow, Scope::Release, Event::Reboot)]);

@@ -225,7 +225,6 @@ impl Site {
     }
 }
 
-/// Regression: each of these faults was only logged, or not noticed, while the status was healthy.
 #[test]
 fn an_app_that_does_not_listen_or_has_lost_its_link_is_a_fault_until_that_is_repaired() {
     let mut site = Site::new(1);
@@ -249,7 +248,6 @@ fn an_app_that_does_not_listen_or_has_lost_its_link_is_a_fault_until_that_is_rep
     site.expect("ok", "healthy", json!({}));
 }
 
-/// Regression: the status said "writes work" while each write of the app was refused.
 #[test]
 fn an_app_whose_writes_are_refused_is_a_fault_until_it_writes() {
     const APP: &str = "
@@ -302,7 +300,7 @@ time.sleep(600)
     site.expect("ok", "writes work", json!({ "since": app["since"] }));
 }
 
-/// Regression: the refusal was recorded after the write that had disproved it.
+/// A later write disproves the refusal, even if the refusal is recorded after that write.
 #[test]
 fn an_app_that_ignores_a_refused_journal_mode_has_no_fault() {
     const APP: &str = "
@@ -330,7 +328,6 @@ time.sleep(3600)
     site.expect_hint("WAL mode", false);
 }
 
-/// Regression: a standby that responded to each request with 503 was healthy.
 #[test]
 fn a_standby_that_cannot_forward_is_a_fault_until_it_can() {
     let mut site = Site::new(2);
@@ -368,7 +365,7 @@ fn a_standby_that_cannot_forward_is_a_fault_until_it_can() {
     site.wait("the repair", || !has_fault("1", "proxy-at-limit") && !has_fault("2", "proxy-unreachable"));
 }
 
-/// Regression: the status was healthy as soon as the last `quire run` had gone.
+/// The record of a service outlasts its last `quire run`.
 #[test]
 fn a_service_is_missed_until_it_retires_or_is_removed() {
     let mut site = Site::new(3);
@@ -412,7 +409,7 @@ fn a_service_is_missed_until_it_retires_or_is_removed() {
     assert!(quire_fails(&site.app_command(&["remove", "shop"])).contains("no app is recorded as shop"));
 }
 
-/// Regression: a start script that waited for `quire status` never started the app again.
+/// A start script can wait for `quire status` to succeed before it starts the app again.
 #[test]
 fn a_stopped_app_only_warns_if_it_is_recorded_for_its_restarts() {
     let mut site = Site::new(1);
@@ -431,7 +428,7 @@ fn a_stopped_app_only_warns_if_it_is_recorded_for_its_restarts() {
     site.expect("degraded", "vanished", json!({ "state": "down" }));
 }
 
-/// Regression: its record was deleted, as its first process had exited with 0.
+/// A daemon's first process exits with 0, but its record stays.
 #[test]
 fn a_daemon_is_missed() {
     let mut site = Site::new(1);
@@ -458,7 +455,7 @@ fn a_one_off_command_only_warns_and_only_if_it_keeps_failing() {
     site.expect("ok", "", json!({ "name": null }));
 }
 
-/// Regression: an added `--db` renamed the app, which then ran twice.
+/// An added `--db` can change the default name, and an app with two names runs twice.
 #[test]
 fn a_name_neither_changes_by_accident_nor_is_shared() {
     let mut site = Site::new(2);
@@ -473,7 +470,7 @@ fn a_name_neither_changes_by_accident_nor_is_shared() {
     let changed = ["--single", "--db", "sessions.db", "--db", "shop.db"];
     assert!(refusal(&site, 2, &changed, IDLE).contains("same app, name it with --single=shop"));
     assert!(!site.file(2, "sessions.db").is_symlink(), "nothing is imported");
-    // Regression: so did a name that was added.
+    // An added `--app` must not rename the app either.
     let named = ["--single", "--app", "store", "--db", "shop.db"];
     assert!(refusal(&site, 2, &named, IDLE).contains("same app, name it with --single=shop"));
     site.launch(2, &[&["--single=shop"], &changed[1..]].concat(), IDLE);
@@ -492,7 +489,7 @@ fn a_name_neither_changes_by_accident_nor_is_shared() {
     let other_files = ["--single", "--files", "b/data"];
     assert!(refusal(&site, 1, &other_files, &["sh", "-c", "true"]).contains("already replicates"));
 
-    // Regression: so did a new program, on the same files.
+    // A new program on the same files must not rename the app either.
     assert!(refusal(&site, 1, &["--single", "--files", "a/data"], &["true"]).contains("the app sh,"));
     let _confirmed = site.spawn(1, &["--single=store", "--app", "store", "--files", "a/data"], IDLE);
     let twin = site.spawn(1, &["--single=twin", "--db", "shop.db"], IDLE);
@@ -501,7 +498,7 @@ fn a_name_neither_changes_by_accident_nor_is_shared() {
     }
 }
 
-/// Regression: the second was refused in a new directory, which has no links yet.
+/// The second app is accepted even in a new directory, which has no links yet.
 #[test]
 fn two_apps_keep_sharing_a_database() {
     let mut site = Site::new(1);
@@ -514,7 +511,7 @@ fn two_apps_keep_sharing_a_database() {
     site.expect("ok", "", json!({ "name": "jobs", "state": "running" }));
 }
 
-/// Regression: each but the first was refused as a renamed app.
+/// A new app with its own name isn't refused as a renamed one.
 #[test]
 fn new_apps_can_share_a_database() {
     let mut site = Site::new(1);
@@ -552,7 +549,7 @@ fn a_release_in_a_new_directory_cannot_rename_its_app() {
     site.wait("the other app", || other.stderr_text().contains("store runs here now"));
 }
 
-/// Regression: it was refused as a second app with the same program's name.
+/// Its program has the same name at another path, which doesn't make it a second app.
 #[test]
 fn a_new_release_can_stand_by_beside_the_old_one() {
     let mut site = Site::new(1);
@@ -566,7 +563,7 @@ fn a_new_release_can_stand_by_beside_the_old_one() {
     site.expect("ok", "", json!({ "state": "running" }));
 }
 
-/// Regression: a killed command kept its floating address, and a failed `--on-active` went unnoticed.
+/// A killed command can't run `--on-standby`, so the next command on its machine does, and removes the floating address.
 #[test]
 fn hooks_are_paired_and_their_failures_are_reported() {
     let mut site = Site::new(3);
@@ -600,7 +597,7 @@ fn hooks_are_paired_and_their_failures_are_reported() {
     assert_eq!(site.commands[&1].stderr_text().matches("unless another node takes it over").count(), 1);
 }
 
-/// Regression: after a reboot, there was no address to remove, and the status stayed degraded for good.
+/// After a reboot, `--on-standby` can fail because there is no address left to remove.
 #[test]
 fn a_late_hook_that_fails_is_not_a_lasting_fault() {
     let mut site = Site::new(2);
@@ -618,7 +615,6 @@ fn a_late_hook_that_fails_is_not_a_lasting_fault() {
     }
 }
 
-/// Regression: the app stayed "running", and kept its claim.
 #[test]
 fn a_frozen_command_loses_its_app() {
     let mut site = Site::new(3);
@@ -663,7 +659,7 @@ fn a_frozen_app_is_restarted_but_one_that_is_starting_is_not() {
     starting.expect("ok", "", json!({ "state": "running", "since": since, "exits": [] }));
 }
 
-/// Regression: on a full disk, the proxy closed each connection, while the app passed its probes.
+/// The proxy forwards no response while files can't be stored, as on a full disk. Here, a write lock blocks the storing.
 #[test]
 fn an_app_whose_files_can_not_be_stored_fails_its_health_check() {
     if !have_app() {
@@ -696,7 +692,7 @@ fn a_failed_move_returns_the_app() {
         assert!(error.contains("journalctl -u quire-web"), "{error}");
         assert!(site.responder().starts_with("1 "));
     }
-    // Regression: they still counted as ready.
+    // Standbys on which the app has failed to start don't count as ready.
     site.expect(
         "degraded",
         "has failed to start on node 2, 3, and has no standby left; writes work; the app can't fail over",
@@ -720,7 +716,6 @@ fn a_failed_move_returns_the_app() {
     assert_eq!(site.responder(), before);
 }
 
-/// Regression: it could win the failover.
 #[test]
 fn a_standby_that_lacks_a_database_is_passed_over_while_another_is_ready() {
     let mut site = Site::new(3);
@@ -744,7 +739,7 @@ fn a_standby_that_lacks_a_database_is_passed_over_while_another_is_ready() {
     site.wait("the last standby", || site.file(2, "started").exists());
 }
 
-/// Regression: it competed for the claim, and an app that is starting is never stopped.
+/// An app that is starting is never stopped, so such a standby must not compete with a ready one for the claim.
 #[test]
 fn a_standby_that_has_failed_its_rehearsal_is_passed_over() {
     if !have_app() {
@@ -851,7 +846,7 @@ fn moves_and_rolling_restarts_fail_no_request() {
     assert_eq!(rows.json()["results"][0]["values"][0][0], count.load(SeqCst));
 }
 
-/// Regression: the command exited, and with it the node that had to repair the database.
+/// An exit of the command can also end the node that has to repair the database.
 #[test]
 fn a_command_waits_for_a_fenced_database() {
     let mut site = Site::new(1);
@@ -878,7 +873,7 @@ fn a_command_waits_for_a_fenced_database() {
     }
 }
 
-/// Regression: an admin command got the same warning on the active machine as on a standby.
+/// It gets a warning on a standby, but not on the active machine, where its files are replicated.
 #[test]
 fn a_one_off_command_is_told_whether_its_files_count() {
     let mut site = Site::new(2);

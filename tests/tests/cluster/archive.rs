@@ -139,7 +139,6 @@ fn every_transaction_is_restorable_across_leader_crashes() {
     assert!(early.contains("no state of main at entry 1"), "{early}");
 }
 
-/// Regression: both commands said that such a table was unchanged.
 #[test]
 fn a_virtual_table_is_compared_by_its_shadow_tables() {
     let archived = Archived::start(&[]);
@@ -533,7 +532,6 @@ fn files_missing_from_an_archive_are_detected_and_archived_again() {
     assert!(gap["before"]["index"].as_u64() > Some(entries[1]), "{list}");
 }
 
-/// Regression: the corrupt database was retried endlessly with all others, and blocked their uploads.
 #[test]
 fn a_corrupt_database_does_not_block_archiving_of_others() {
     let dir = tempfile::tempdir().unwrap();
@@ -578,8 +576,8 @@ fn a_corrupt_database_does_not_block_archiving_of_others() {
     assert!(why.contains("no snapshot of database bad"), "{why}");
 }
 
-/// Regression: transactions that were unarchived at shutdown got the time of the next start, and a fast clock hid later
-/// ones.
+/// A transaction that is still unarchived when the nodes stop keeps its commit time, and doesn't get the time of the next
+/// start.
 #[test]
 fn transactions_keep_their_times_over_restarts() {
     let mut archived = Archived::start(&[QUICK_ELECTIONS]);
@@ -616,8 +614,7 @@ fn transactions_keep_their_times_over_restarts() {
     }
 }
 
-/// Regression: with two clocks, the earlier one was used even if it was behind the log, so commit time stalled for
-/// two hours.
+/// Of two clocks, the earlier one must not be used if it is behind the log's time.
 #[test]
 fn commit_time_advances_with_one_clock_behind_and_one_node_down() {
     let mut archived = Archived::start(&[QUICK_ELECTIONS]);
@@ -681,8 +678,7 @@ fn a_file_lost_in_a_power_cut_is_archived_again() {
     assert_eq!(archived.count("t"), 4);
 }
 
-/// Regression: the next leader assumed a gap before the first transaction, and archived only the combined result of
-/// several.
+/// The next leader archives each transaction separately, and assumes no gap before the first.
 #[test]
 fn a_database_that_was_empty_when_the_leader_died_is_archived_from_its_first_transaction() {
     let mut archived = Archived::start(&[QUICK_ELECTIONS]);
@@ -698,8 +694,8 @@ fn a_database_that_was_empty_when_the_leader_died_is_archived_from_its_first_tra
     assert_eq!(archived.count("t"), 1);
 }
 
-/// Each transaction is archived as two files. Regression: a failed upload of the second was never retried, and
-/// Litestream rejected all later files.
+/// Each transaction is archived as two files. The second is retried even if the first has been uploaded, as Litestream
+/// rejects all files after a gap.
 #[test]
 fn a_failed_upload_is_retried() {
     let archived = Archived::start(&[]);

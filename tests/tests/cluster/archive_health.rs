@@ -67,7 +67,7 @@ impl Archived {
     }
 }
 
-/// Regression: only 337 of 500 rows were archived at shutdown, and none after a short run.
+/// This holds even after a short run.
 #[test]
 fn the_last_node_to_stop_leaves_nothing_unarchived() {
     let mut alone = Archived::start(1, &[]);
@@ -140,8 +140,7 @@ fn shutdown_with_an_unavailable_archive_times_out_and_logs_it() {
     assert_eq!(archived.restored(), 20, "{}", archived.test.node(1).log());
 }
 
-/// Regression: the metric was 0 in 67 of 70 samples while the archive failed, `quire status` exited 0, and the
-/// followers reported nothing.
+/// The metric and the exit code of `quire status` show the failure without interruption, on followers too.
 #[test]
 fn every_node_reports_an_archive_failure_until_it_catches_up() {
     let archived = Archived::start(3, &[]);
@@ -180,8 +179,7 @@ fn every_node_reports_an_archive_failure_until_it_catches_up() {
     assert_eq!(archived.restored(), 11);
 }
 
-/// Regression: the record was compared with the log only after each read, so a read that never returned left every
-/// check green.
+/// The alarm must not depend on a read of the record, which may never return.
 #[test]
 fn an_archive_that_hangs_is_reported() {
     let archived = Archived::start(1, &[]);
@@ -203,7 +201,7 @@ fn an_archive_that_hangs_is_reported() {
     });
 }
 
-/// Regression: nodes that started with an empty mount point created a new archive there.
+/// The node must not create a new archive in the empty mount point.
 #[test]
 fn a_node_waits_for_an_archive_that_is_unmounted_at_startup() {
     let mut archived = Archived::start(1, &[]);

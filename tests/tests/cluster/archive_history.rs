@@ -129,7 +129,7 @@ fn wait_status(test: &TestCluster, node: u64, pointer: &str, words: &str) {
     test.wait(words, || test.node(node).store().pointer(pointer).is_some_and(matches));
 }
 
-/// Regression: no later commit could be restored, and the status was healthy.
+/// Later commits can't be restored across the bad file, so they need a new snapshot.
 #[test]
 fn a_bad_file_that_a_verification_finds_is_followed_by_a_snapshot() {
     let site = Site::new();
@@ -159,7 +159,6 @@ fn a_bad_file_that_a_verification_finds_is_followed_by_a_snapshot() {
     assert_eq!(post(&test.node(2).http, "/verify?damaged=other", "").status, 400);
 }
 
-/// Regression: this failure was only logged.
 #[test]
 fn an_archive_that_cannot_be_listed_is_a_fault_until_it_can() {
     let site = Site::new();
@@ -174,7 +173,6 @@ fn an_archive_that_cannot_be_listed_is_a_fault_until_it_can() {
     test.wait("its end", || !has_fault());
 }
 
-/// Regression: the node served an empty database, and later mixed its history into the archive.
 #[test]
 fn a_new_disk_restores_the_archive_and_continues_it() {
     let site = Site::new();
@@ -231,7 +229,7 @@ fn a_new_disk_restores_the_archive_and_continues_it() {
     assert_eq!(site.rows(&[]), "1,2,3,4,5");
 }
 
-/// Regression: the last archived state was returned as that of a later commit.
+/// The last archived state must not be returned as the state at a later commit.
 #[test]
 fn points_in_time_that_a_restore_may_have_lost_are_refused() {
     let site = Site::new();
@@ -258,7 +256,7 @@ fn points_in_time_that_a_restore_may_have_lost_are_refused() {
     assert_eq!(site.rows(&["--at", &last.to_string()]), "1,2");
 }
 
-/// Regression: the state of the first pass was returned, without commits that were acknowledged before the second.
+/// The clock passes that time twice, with a commit in between, so the error names both entries.
 #[test]
 fn a_time_made_ambiguous_by_a_clock_step_is_refused() {
     let site = Site::new();
@@ -356,8 +354,8 @@ fn a_leader_that_cannot_reach_the_archive_hands_over() {
     assert_eq!(site.rows(&[]), "1,2");
 }
 
-/// Regression: the new leader's log began after the archive's end, so it skipped states that the previous leader still
-/// had.
+/// The new leader's log begins after the archive's end. The states in between are still archived, as the previous leader has
+/// them.
 #[test]
 fn a_new_member_that_leads_at_once_leaves_no_gap() {
     let site = Site::new();
@@ -414,7 +412,7 @@ fn assert_no_gap(site: &Site, test: &TestCluster, pending: u64) {
     assert_eq!(site.rows(&["--at", &pending.to_string()]), "1,2,3");
 }
 
-/// Regression: the new node continued the archive with a snapshot.
+/// Commits that are only in the old node's log must be archived before that node is removed.
 #[test]
 fn moving_a_single_node_leaves_no_gap() {
     for fails_at_first in [false, true] {
@@ -445,7 +443,7 @@ fn restarting_the_only_voter_with_the_unarchived_log_leaves_no_gap() {
     assert_no_gap(&site, &test, pending);
 }
 
-/// Regression: the successor's fault hid that it lacked the entries, so the leader left without uploading them.
+/// The successor lacks the entries, too, and its archive fault must not hide that.
 #[test]
 fn a_leader_uploads_before_it_leaves_to_a_voter_that_cannot_reach_the_archive() {
     let site = Site::new();
@@ -456,7 +454,7 @@ fn a_leader_uploads_before_it_leaves_to_a_voter_that_cannot_reach_the_archive() 
     assert_eq!(site.rows(&["--at", &pending.to_string()]), "1,2,3");
 }
 
-/// Regression: a restored catalog named a database that wasn't archived yet, and the app got an empty one.
+/// A restored catalog must not name a database that the archive lacks, as the app would get an empty one.
 #[test]
 fn a_catalog_is_archived_after_the_databases_of_its_directory() {
     let site = Site::new();
@@ -470,7 +468,7 @@ fn a_catalog_is_archived_after_the_databases_of_its_directory() {
     test.wait("the catalog's upload", || Path::new(&site.path()).join("data.dir").exists());
     assert_eq!(site.rows(&["--db", "data.ann"]), "7");
 
-    // Regression: a tombstone overtook the catalog that no longer named its database.
+    // A database's tombstone is uploaded only after the catalog's pending commits.
     write(&test, "data.dir", 2);
     assert!(post(address, "/db/drop?db=data.ann", "").is_done());
     let journals = Path::new(&site.path()).join("data.ann/journal");
@@ -525,7 +523,7 @@ fn set_clock_ahead(site: &Site, test: &mut TestCluster, node: u64) {
     test.node_mut(node).env = clock.environment(&disk::build(site.0.path()).unwrap(), &test.node(node).dir);
 }
 
-/// Regression: a dropped database was deleted at once, although the archive keeps 30 days.
+/// A file's age is measured by the store's clock, so a recently dropped database stays for its 30 days.
 #[test]
 fn a_clock_that_is_ahead_of_the_stores_expires_nothing() {
     let site = Site::new();
@@ -551,7 +549,7 @@ fn a_clock_that_is_ahead_of_the_stores_expires_nothing() {
     assert_eq!(site.rows(&["--db", "recent"]), "7");
 }
 
-/// Regression: the restore and all later commits were stamped 40 days ahead.
+/// The restore and later commits get the correct time, although the restoring node's clock is 40 days ahead.
 #[test]
 fn a_restorers_wrong_clock_is_outvoted_by_the_other_founders() {
     let site = Site::new();
@@ -604,7 +602,7 @@ fn a_staging_copy_never_writes_to_the_archive() {
     assert!(quire_fails(&both).contains("a copy must not write to it"));
 }
 
-/// Regression: the cluster started empty unless the node with the lowest id had the flag.
+/// `--restore-from` counts even if the node with the lowest id lacks it.
 #[test]
 fn any_founders_restore_from_counts_and_different_ones_are_refused() {
     let (site, other) = (Site::new(), Site::new());
@@ -647,7 +645,7 @@ fn an_archive_that_cannot_be_read_or_restored_does_not_count_as_empty() {
     assert_eq!(read(&test, 1, "main"), "1,2");
 }
 
-/// Regression: `restore --all` relied on the record alone, which is written up to two seconds after the files.
+/// The record is written up to two seconds after the files, so a restore can't rely on it alone.
 #[test]
 fn databases_missing_from_the_record_are_restored() {
     let site = Site::new();
@@ -673,8 +671,7 @@ fn databases_missing_from_the_record_are_restored() {
     assert_eq!(site.rows(&["--db", "late"]), "7,8");
 }
 
-/// Regression: only the record was compared with the log, so the lost rows remained the latest state while the status
-/// was "archive ok".
+/// The loss is detected even if the record is outdated, and only the archive's files have the lost commits.
 #[test]
 fn a_recovery_that_loses_archived_commits_is_reported() {
     let site = Site::new();
@@ -694,7 +691,7 @@ fn a_recovery_that_loses_archived_commits_is_reported() {
     wait_status(&test, survivor, "/archive/error", "that this cluster has lost");
     let address = &test.node(survivor).http;
     assert!(!quire(&["verify", "--archive", "--http-addr", address]).status.success());
-    // Regression: a revert brought the lost row into the database.
+    // A revert must not bring the lost row into the database.
     let printed =
         quire_fails(&["db", "revert", "--db", "main", "--at", &lost.to_string(), "--http-addr", address]);
     assert!(printed.contains("another history"), "{printed}");
@@ -732,7 +729,6 @@ fn a_lone_node_on_an_older_disk_does_not_continue_the_archive() {
     assert_eq!(site.rows(&[]), "1,2,8");
 }
 
-/// Regression: the clone uploaded first, and the original was refused.
 #[test]
 fn a_clone_of_a_lone_node_leaves_the_archive_to_the_original() {
     let site = Site::new();
@@ -745,7 +741,7 @@ fn a_clone_of_a_lone_node_leaves_the_archive_to_the_original() {
     clone.start_node(1);
     write(&clone, "main", 8);
     wait_status(&clone, 1, "/archive/error", "this node is a clone");
-    // Regression: it took over as soon as the original had stopped cleanly.
+    // The clone doesn't take over even if the original has stopped cleanly.
     let (running, mut stopped) = (site.record(), site.record());
     (stopped["writer"]["stopped"], stopped["writer"]["host"]) = (true.into(), "restarting".into());
     stopped["writer"]["instance"] = "the next leader".into();
@@ -757,7 +753,7 @@ fn a_clone_of_a_lone_node_leaves_the_archive_to_the_original() {
     assert_eq!(site.rows(&[]), "1,2,3");
 }
 
-/// Regression: a rehearsal of `quire recover` took the archive from the running cluster.
+/// A rehearsal of `quire recover` must not take the archive from the running cluster.
 #[test]
 fn a_recovered_copy_takes_the_archive_only_once_its_writer_is_silent() {
     rehearse_recovery(|_| ());
@@ -800,7 +796,7 @@ fn rehearse_recovery(change_manifest: fn(&mut Value)) {
     assert_eq!(site.rows(&[]), "1,8");
 }
 
-/// Regression: the lease kept its old duration, and expired long before its next renewal.
+/// A lease of the old duration would expire long before its next renewal.
 #[test]
 fn a_longer_interval_extends_the_lease_at_once() {
     let site = Site::new();
@@ -809,7 +805,7 @@ fn a_longer_interval_extends_the_lease_at_once() {
     test.wait("the longer lease", || site.record()["interval"] == 3_600_000);
 }
 
-/// Regression: after a restart, that database's next commit stopped the uploads of all.
+/// After a restart, that database's next commit is archived, and the uploads of the others continue.
 #[test]
 fn a_corrupt_newest_file_is_replaced_by_a_snapshot() {
     let site = Site::new();
@@ -820,14 +816,13 @@ fn a_corrupt_newest_file_is_replaced_by_a_snapshot() {
         "find shop -name '*.ltx*' -exec dd if=/dev/zero of={} bs=8 count=1 conv=notrunc status=none ';'";
     assert!(Command::new("sh").args(["-c", damage]).current_dir(site.path()).status().unwrap().success());
     test.start_node(1);
-    // Regression: the status was green while the database was idle.
+    // The damage is reported even while the database is idle.
     wait_status(&test, 1, "/archive/error", "shop can't be restored");
     write(&test, "shop", 8);
     site.wait_recorded(&test, write(&test, "main", 3));
     assert_eq!([site.rows(&["--db", "main"]), site.rows(&["--db", "shop"])], ["1,2,3", "7,8"]);
 }
 
-/// Regression: every survey failed, and the status was green although the database couldn't be restored.
 #[test]
 fn a_corrupt_oldest_file_is_counted_as_a_gap_and_followed_by_a_snapshot() {
     let site = Site::new();
@@ -839,7 +834,6 @@ fn a_corrupt_oldest_file_is_counted_as_a_gap_and_followed_by_a_snapshot() {
     assert_eq!(site.rows(&[]), "1,2");
 }
 
-/// Regression: the command said nothing of the archive.
 #[test]
 fn the_archive_is_verified_while_a_member_is_down() {
     let site = Site::new();
@@ -866,7 +860,6 @@ fn reboot(test: &mut TestCluster, node: u64) {
     copy(&old, &test.node(node).dir);
 }
 
-/// Regression: the copies of three machines took the archive from the running originals.
 #[test]
 fn a_copy_of_a_whole_cluster_takes_the_archive_only_once_its_writer_is_silent() {
     let site = Site::new();
@@ -896,7 +889,7 @@ fn a_copy_of_a_whole_cluster_takes_the_archive_only_once_its_writer_is_silent() 
     assert_eq!(site.rows(&[]), "1,8,9");
 }
 
-/// Regression: only the other voter had met the writer, and the node waited for its own lease.
+/// Only the other voter has met the writer that the manifest names. Its answer spares the node the wait for its own lease.
 #[test]
 fn a_rebooted_leader_asks_the_other_members_for_the_writer() {
     let site = Site::new();
@@ -916,7 +909,7 @@ fn a_rebooted_leader_asks_the_other_members_for_the_writer() {
     assert_eq!(site.rows(&[]), "1,2");
 }
 
-/// Regression: the cluster waited for its own lease.
+/// The cluster doesn't wait for its own lease to expire.
 #[test]
 fn a_cluster_continues_its_archive_at_once_after_a_reboot_of_its_leader_or_a_clean_stop() {
     let site = Site::new();
@@ -941,7 +934,6 @@ fn a_cluster_continues_its_archive_at_once_after_a_reboot_of_its_leader_or_a_cle
     assert_eq!(site.rows(&[]), "1,2,3");
 }
 
-/// Regression: the copy marked the original's archive as replaced by its own.
 #[test]
 fn a_clone_that_switches_archives_marks_the_former_only_once_its_writer_is_silent() {
     let (site, own) = (Site::new(), Site::new());
@@ -959,7 +951,7 @@ fn a_clone_that_switches_archives_marks_the_former_only_once_its_writer_is_silen
     test.wait("the mark", || site.record()["successor"].is_string());
 }
 
-/// Regression: the node restored the archive alone, and the other two then ran as a second cluster.
+/// The other two voters may still have their data, so a restore could start a second cluster.
 #[test]
 fn one_of_three_voters_does_not_restore_alone() {
     let site = Site::new();
@@ -989,7 +981,7 @@ fn a_superseded_archive_is_not_restored() {
     let printed = format!("now archives to {}", next.url());
     assert!(test.node(1).log().contains(&printed), "{}", test.node(1).log());
 
-    // Regression: `quire restore` didn't mention it.
+    // `quire restore` names the successor too, even with `--force`.
     let other = TestCluster::start(1, &[]);
     let restore =
         ["restore", "--archive", &site.url(), "--all", "--into", "--http-addr", &other.node(1).http];
@@ -1000,7 +992,7 @@ fn a_superseded_archive_is_not_restored() {
     assert!(read(&other, 1, "main").as_str().unwrap().starts_with("1,2"));
 }
 
-/// Regression: the new cluster started, and never archived anything.
+/// A new cluster couldn't upload to such an archive, so the error names the directory to remove.
 #[test]
 fn an_archive_with_only_takeover_records_is_refused_at_startup() {
     let site = Site::new();
@@ -1048,8 +1040,8 @@ fn the_original_reclaims_its_archive_after_a_crashed_takeover() {
     assert_eq!(site.rows(&[]), "1,2,3");
 }
 
-/// Regression: a write that the previous owner had retried removed the new epoch, and the restored cluster stopped
-/// archiving for good.
+/// A write that the previous owner has retried can arrive after the takeover, with a manifest that lacks the new epoch. The
+/// new owner keeps archiving.
 #[test]
 fn a_late_manifest_does_not_undo_a_takeover() {
     let site = Site::new();
@@ -1082,7 +1074,7 @@ fn a_late_manifest_does_not_undo_a_takeover() {
     assert_eq!(site.rows(&[]), "1,2,3,4,5");
 }
 
-/// Regression: a restore to a time after the leader had lost its quorum lacked the other voters' commits.
+/// The other voters may be committing without it, so the manifest's time must not advance with the lease.
 #[test]
 fn a_leader_without_a_quorum_does_not_call_the_archive_complete() {
     let site = Site::new();
@@ -1094,7 +1086,7 @@ fn a_leader_without_a_quorum_does_not_call_the_archive_complete() {
     assert!(site.record()["time"].as_u64() < Some(cut_off), "{}", site.record());
 }
 
-/// Regression: a deposed leader removed the mark, and a later cluster started from the outdated archive.
+/// A deposed leader must leave the mark, which keeps later clusters from starting from the outdated archive.
 #[test]
 fn only_a_leader_with_a_quorum_removes_the_successor() {
     let site = Site::new();
@@ -1116,7 +1108,7 @@ fn only_a_leader_with_a_quorum_removes_the_successor() {
     test.wait("the mark to be removed", || site.record()["successor"].is_null());
 }
 
-/// Regression: the first manifest listed no database until the next upload interval, so a restore started without any.
+/// The first manifest already lists them, so that a restore before the first upload doesn't start without any.
 #[test]
 fn a_new_archive_lists_its_databases_from_the_start() {
     for is_purged in [false, true] {
@@ -1138,7 +1130,7 @@ fn a_new_archive_lists_its_databases_from_the_start() {
     }
 }
 
-/// Regression: the manifest counted one voter, so the other, on an empty disk, started a second cluster.
+/// If the manifest counted only one voter, the other could start a second cluster from an empty disk.
 #[test]
 fn a_lent_vote_counts_until_its_member_is_removed() {
     let site = Site::new();
@@ -1153,7 +1145,7 @@ fn a_lent_vote_counts_until_its_member_is_removed() {
     test.wait("the removal to be recorded", || site.record()["writer"]["voters"] == 1);
 }
 
-/// Regression: a member that replayed the earlier setting marked the current archive as replaced by the former one.
+/// The new member replays the earlier setting, which names the former archive.
 #[test]
 fn a_new_member_does_not_mark_the_current_archive_as_superseded() {
     let (former, current) = (Site::new(), Site::new());
@@ -1177,7 +1169,6 @@ fn a_new_member_does_not_mark_the_current_archive_as_superseded() {
     assert_eq!(former.record()["successor"], current.url());
 }
 
-/// Regression: only the founders counted, so they waited for voters that were empty, too.
 /// A mistyped URL looks like a first start.
 #[test]
 fn a_takeover_of_an_empty_archive_warns() {

@@ -20,7 +20,6 @@ fn restart_with_archive(test: &mut TestCluster, node: u64, keys: &str, url: &str
     restart(test, node, keys);
 }
 
-/// Regression: each node began the new archive on its own, so none saw a switch.
 #[test]
 fn encryption_by_a_rolling_change_of_flags_begins_once_all_have_the_key() {
     let (plain, encrypted, key) = (Site::new(), Site::new(), new_key());
@@ -40,7 +39,7 @@ fn encryption_by_a_rolling_change_of_flags_begins_once_all_have_the_key() {
     assert_eq!(encrypted.restored_rows(&encrypted.url(), &key).unwrap(), "1,2,3");
 }
 
-/// Regression: no node had the former archive in effect, so none marked it.
+/// No running node ever sees the switch.
 #[test]
 fn a_flag_that_changes_while_all_nodes_are_stopped_marks_the_former_archive() {
     let (former, next) = (Site::new(), Site::new());
@@ -94,7 +93,7 @@ fn the_fingerprint_is_that_of_the_archives_key_and_not_of_the_first() {
     assert_named(&test, &keys, &fingerprint);
 }
 
-/// Regression: every step of a rotation succeeded, and the leaked key opened the new archive.
+/// The first key in the list encrypts, so with the wrong order the old key still opens the new archive.
 #[test]
 fn a_rotation_that_keeps_the_old_key_says_so() {
     let [first, by_config, by_flag, rotated] = [(); 4].map(|()| Site::new());
@@ -126,7 +125,6 @@ fn a_rotation_that_keeps_the_old_key_says_so() {
     assert!(!verdict(&test).to_string().contains("archive-key-kept"));
 }
 
-/// Regression: the status was healthy, and had only a hint.
 #[test]
 fn a_plain_archive_degrades_a_copy_of_an_encrypted_one_until_it_is_accepted() {
     let (original, plain, encrypted, key) = (Site::new(), Site::new(), Site::new(), new_key());

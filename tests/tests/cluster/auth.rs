@@ -156,7 +156,7 @@ fn every_route_requires_its_permission() {
         let found = status(method, path, Some((&login, "secret")));
         assert!(!matches!(found, None | Some(401 | 429)), "{method} {path} with {login}: {found:?}");
     }
-    // Regression: the command also listed nodes and databases, which required other permissions.
+    // The command needs only this permission, and not those for listing nodes and databases.
     let verified = quire(&["verify", "--http-addr", &address, "--user", "leader-ops:secret"]);
     assert!(verified.status.success(), "{verified:?}");
     for path in ["/", "/nothing", "/db/nothing", "//status", "/status/", "/STATUS", "/db/../status"] {

@@ -33,7 +33,6 @@ fn list_archive(variables: &[(&str, &str)]) -> (String, Option<String>) {
 
 const DISABLED: &str = "AWS_EC2_METADATA_DISABLED";
 
-/// Regression: the variable was ignored.
 #[test]
 fn a_disabled_metadata_service_is_not_asked() {
     for value in ["true", "TRUE"] {

@@ -519,7 +519,7 @@ fn invalid_input_is_refused_and_changes_nothing() {
         (&corrupted[..], "corrupt"),
         (&intact[100..5000], "neither"),
         (b"", "empty"),
-        // Regression: these dumps emptied the database.
+        // Incomplete or rolled-back dumps must not empty the database.
         (
             b"BEGIN;\nCREATE TABLE t(a);\nROLLBACK; -- due to errors\n",
             "line 3: the transaction ends in ROLLBACK",

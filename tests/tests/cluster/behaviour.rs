@@ -76,7 +76,7 @@ fn compare_features(test: &TestCluster) {
     }
 }
 
-/// Regression: a connection of one SQLite library was passed to the functions of another, which crashed the process.
+/// A connection of one SQLite library must never be passed to the functions of another.
 #[test]
 fn each_sqlite_library_of_a_process_can_load_the_extension() {
     const SCRIPT: &str = "

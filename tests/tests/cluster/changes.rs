@@ -276,7 +276,6 @@ fn changes_missed_during_downtime_are_fetched_from_a_peer() {
     );
 }
 
-/// Regression: the reader was notified that there had been no changes.
 #[test]
 fn a_reader_of_a_paused_node_misses_no_change() {
     let test = TestCluster::start(3, &[SHORT_LOG]);

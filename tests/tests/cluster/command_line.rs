@@ -185,7 +185,7 @@ fn the_only_database_is_the_default() {
     assert_contains(&user.ok("restore --archive $ARCHIVE --all all"), "Skipped other: it was dropped.");
 }
 
-/// Regression: the request created an empty `main`, which the next backup saved in place of the app's database.
+/// The failed request creates an empty `main`, which a backup must not save in place of the app's database.
 #[test]
 fn a_failed_http_write_does_not_redirect_backups() {
     let user = User::with_app();
@@ -204,14 +204,14 @@ fn a_failed_http_write_does_not_redirect_backups() {
     assert_eq!(get(user.address(), "/db/list").json()["chosen"], "app");
     assert!(post(user.address(), "/db/execute", r#"["CREATE TABLE m(n)"]"#).is_done());
     assert_contains(&user.ok("backup night.db"), "app: ");
-    // Regression: a `main` that its client had created again lost the default to the other database.
+    // A `main` that a client creates again is the default, even beside another database.
     user.ok("config unset default-db");
     user.ok("db drop main --force");
     assert!(post(user.address(), "/db/execute", r#"["CREATE TABLE m(n)"]"#).is_done());
     assert_eq!(user.ok("shell .db"), "main\n");
 }
 
-/// Regression: a `main` that a failed request had left under an earlier version was saved in place of the app's database.
+/// Such a `main` may be left over from a stray request, and must not be saved in place of the app's database.
 #[test]
 fn an_empty_main_beside_other_databases_is_copied_only_by_name() {
     let user = User::new();
@@ -225,7 +225,7 @@ fn an_empty_main_beside_other_databases_is_copied_only_by_name() {
     assert_contains(&user.ok("backup night.db --db main"), "main: ");
 }
 
-/// Regression: it was refused like a `main` that a stray request has created.
+/// Unlike a `main` that a stray request has created, this one has had content.
 #[test]
 fn an_emptied_main_is_restored_with_a_warning() {
     let user = User::with_app();
@@ -252,7 +252,7 @@ fn start_proxy_without_list(node: &str) -> String {
     address
 }
 
-/// Regression: it was refused even if `main` was the default.
+/// The proxy doesn't pass on `/db/list`, so the command can't look up the default there.
 #[test]
 fn a_backup_through_a_proxy_saves_main_if_that_is_the_default() {
     let user = User::with_app();
@@ -268,7 +268,7 @@ fn a_backup_through_a_proxy_saves_main_if_that_is_the_default() {
     assert_contains(&user.fails(&backup), "--db NAME");
 }
 
-/// Regression: `sqlite3 -Ax` succeeded without files, except on the result of a plain `quire backup FILE`.
+/// `sqlite3 -Ax` extracts the files, whichever command and flags have made the copy.
 #[test]
 fn every_copy_of_an_apps_files_is_a_sqlite_archive_and_can_be_restored() {
     let user = User::new();
@@ -307,7 +307,8 @@ fn every_copy_of_an_apps_files_is_a_sqlite_archive_and_can_be_restored() {
     assert!(user.file("f") == content);
 }
 
-/// Regression: an undo in `APP.files` left a row without its content, and the app never started again.
+/// A change to single rows, such as an undo in `APP.files`, could leave a file without its content and keep the app from
+/// starting.
 #[test]
 fn quires_own_databases_change_only_as_a_whole() {
     let user = User::new();
@@ -375,7 +376,7 @@ fn quires_own_databases_change_only_as_a_whole() {
     user.ok(&format!("{app} grep first data/f"));
 }
 
-/// Regression: the backup lacked the first bytes of a restored file that had grown too large for `sqlar`.
+/// A restored file can grow too large for `sqlar`. The backup must still have its first bytes.
 #[test]
 fn a_backup_keeps_a_large_file_that_begins_in_sqlar() {
     let user = User::new();
@@ -389,7 +390,7 @@ fn a_backup_keeps_a_large_file_that_begins_in_sqlar() {
     assert_eq!(quire_tests::hosts::stock(&user.test.dir.path().join("copy"), sql).unwrap().trim(), "first");
 }
 
-/// Regression: the node's secret included the comment, while commands in a shell worked.
+/// A shell drops a comment after a value, whereas the service would take it as part of the secret.
 #[test]
 fn an_ambiguous_environment_file_is_refused() {
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -401,7 +402,8 @@ fn an_ambiguous_environment_file_is_refused() {
     assert!(!succeeded && text.contains("drops the comment") && !text.contains("hunter2"), "{text}");
 }
 
-/// Regression: a node that had missed `default-db` sent statements and restores to another database.
+/// The node may have missed a change of `default-db`, so its default could send statements and restores to the wrong
+/// database.
 #[test]
 fn a_node_that_cannot_catch_up_names_no_default() {
     let mut user = User { test: TestCluster::start(3, &[]), archive: tempfile::tempdir().unwrap() };
@@ -421,7 +423,7 @@ fn a_node_that_cannot_catch_up_names_no_default() {
         ] {
             scope.spawn(move || assert_contains(&user.fails(line), "may not know all databases"));
         }
-        // Regression: the statements after a failed BEGIN were committed alone.
+        // The statements after a failed BEGIN must not be committed on their own.
         assert_contains(
             &user.fails("shell 'BEGIN; DELETE FROM t; ROLLBACK'"),
             "the rest of the line is skipped",
@@ -431,7 +433,7 @@ fn a_node_that_cannot_catch_up_names_no_default() {
     assert_contains(&user.ok("backup b.db --no-leader"), "app: ");
 }
 
-/// Regression: the archive's default was overwritten, although the cluster had another.
+/// If the archive's default database isn't the cluster's, it is overwritten only if `--db` names it.
 #[test]
 fn a_restore_from_another_clusters_archive_overwrites_only_the_default() {
     let (source, user) = (User::with_app(), User::with_app());
@@ -446,7 +448,6 @@ fn a_restore_from_another_clusters_archive_overwrites_only_the_default() {
     assert_eq!(user.rows(), "300");
 }
 
-/// Regression: commands used the fork instead.
 #[test]
 fn a_fork_does_not_replace_an_empty_or_dropped_default() {
     let user = User::new();
@@ -722,7 +723,7 @@ fn completions_and_man_pages_have_the_visible_commands() {
     assert!(dir.path().join("quire.1").exists() && !dir.path().join("quire-host.1").exists());
 }
 
-/// Regression: uncommitted rows were loaded, or the commits in a WAL were left out.
+/// Without its journal, a file may have uncommitted rows, or lack the commits in its WAL.
 #[test]
 fn a_file_is_never_loaded_without_its_journal() {
     let user = User::with_app();
@@ -765,7 +766,8 @@ fn a_file_is_never_loaded_without_its_journal() {
     }
 }
 
-/// Regression: a failed script overwrote files, and `.dump t` saved to a file `t` instead of the script's output.
+/// A script that has failed overwrites no file. An argument that `sqlite3` wouldn't take for a file, as in `.dump t`, is
+/// refused.
 #[test]
 fn a_script_writes_only_the_files_that_sqlite3_would() {
     let user = User::with_app();

@@ -77,7 +77,7 @@ fn create(test: &TestCluster, name: &str) -> u32 {
     winner
 }
 
-/// Regression: 7 of 20 first writes got 404, as the receiving node hadn't applied the creation yet.
+/// A request finds the database even if the receiving node hasn't applied its creation yet.
 #[test]
 fn a_new_database_is_known_to_every_node_at_once() {
     let test = TestCluster::start(3, &[]);

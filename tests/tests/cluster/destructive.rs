@@ -22,7 +22,7 @@ fn backup(test: &TestCluster) -> String {
     file.to_str().unwrap().to_owned()
 }
 
-/// Regression: they checked for content before they had the write lock.
+/// They check that the database is empty only once they have the write lock.
 #[test]
 fn a_restore_or_fork_overwrites_no_commit_that_it_has_waited_for() {
     let archive = tempfile::tempdir().unwrap();
@@ -53,7 +53,7 @@ fn a_restore_or_fork_overwrites_no_commit_that_it_has_waited_for() {
     }
 }
 
-/// Regression: without `--db`, only the command checked that the archive's default database was empty here.
+/// Without `--db`, the archive's default database must still be empty here once the restore has the write lock.
 #[test]
 fn a_forced_restore_overwrites_no_commit_to_a_database_that_it_did_not_name() {
     let archive = tempfile::tempdir().unwrap();
@@ -100,7 +100,7 @@ fn the_leader_checks_that_a_database_to_drop_is_empty() {
     assert_drops_only_if_empty(&test, test.followers()[0]);
 }
 
-/// Regression: all commits in the directory failed, on all nodes, until the app continued.
+/// Commits in the directory depend on its catalog, so they need a leader that isn't blocked.
 #[test]
 fn a_leader_whose_catalog_is_blocked_by_a_stalled_app_hands_over() {
     if !have_app() {
@@ -118,7 +118,6 @@ fn a_leader_whose_catalog_is_blocked_by_a_stalled_app_hands_over() {
     stalled.kill();
 }
 
-/// Regression: the restore dropped the database on all nodes, and their apps kept reading the old content.
 #[test]
 fn a_restore_through_a_fenced_replica_does_not_drop_the_database() {
     if !have_app() {
@@ -141,7 +140,7 @@ fn a_restore_through_a_fenced_replica_does_not_drop_the_database() {
     stalled.kill();
 }
 
-/// Regression: the checkpoint after a load found no files, and logged an alert.
+/// A checkpoint, for example, may find that the database's files are gone.
 #[test]
 fn a_drop_during_background_work_logs_no_warning() {
     let archive = tempfile::tempdir().unwrap();

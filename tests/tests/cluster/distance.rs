@@ -322,7 +322,7 @@ fn leadership_is_stable_under_load_on_slow_disks() {
     fixture.check();
 }
 
-/// Regression: the node expected smaller parts than it had announced, and closed the connection when they were resent.
+/// Resent parts have the size that the node has announced to the connection, even if it has chosen a smaller one since.
 #[test]
 fn a_pipelined_transaction_resumes_with_the_part_size_of_its_connection() {
     if !have_app() {

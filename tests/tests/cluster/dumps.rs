@@ -52,7 +52,6 @@ fn the_shell_prints_a_schema_that_is_not_utf_8_unaltered() {
     assert!(output.stdout.split(|byte| *byte == b'\n').any(|line| line == TABLE), "{output:?}");
 }
 
-/// Regression: the dump ended with "Peer disconnected".
 #[test]
 fn a_dump_needs_none_of_the_apps_collations() {
     let test = TestCluster::start(1, &[]);

@@ -78,7 +78,7 @@ fn newest_total(test: &TestCluster) -> String {
     serde_json::from_str::<serde_json::Value>(&response).unwrap()["results"][0]["values"][0][0].to_string()
 }
 
-/// Regression: each of these writes was acknowledged, and had no effect.
+/// Such a write changes nothing only in the deposed leader's outdated replica. It would have an effect on the current state.
 #[test]
 fn a_deposed_leader_acknowledges_no_write_that_changes_nothing() {
     let Some(fixture) = have_app().then(with_a_stubborn_leader).flatten() else { return };
@@ -207,7 +207,6 @@ fn a_supervised_app_with_a_claim_never_succeeds_on_a_stale_snapshot() {
     depose_beside_a_supervised_app(|_, app| execute(app, 2, "INSERT INTO total VALUES (0)"));
 }
 
-/// Regression: every short partition ended such an app.
 #[test]
 fn a_supervised_app_that_polls_or_has_another_writer_is_not_killed_by_a_partition() {
     let polls = |_: &TestCluster, app: &Standby| execute(app, 2, RESET);
@@ -222,7 +221,7 @@ fn a_supervised_app_that_polls_or_has_another_writer_is_not_killed_by_a_partitio
     }
 }
 
-/// Regression: the app was killed at the rollback in its handler of SIGTERM.
+/// The app rolls back when it gets SIGTERM, and must not be killed for that.
 #[test]
 fn a_long_transaction_of_a_supervised_app_with_a_claim_can_be_rolled_back_without_its_node() {
     const PROGRAM: &str = "import signal, sqlite3
@@ -248,7 +247,7 @@ print('rolled back', flush=True)";
         .unwrap_or_else(|why| panic!("{why}\n{}", app.stderr_text()));
 }
 
-/// Regression: the request waited for the log, and then ran on the dropped database.
+/// The database is dropped and created again while the request waits for the log.
 #[test]
 fn a_request_in_autocommit_mode_follows_a_database_that_was_created_again() {
     const DROP: &str = r#"["PRAGMA foreign_keys=ON", "DROP TABLE IF EXISTS new"]"#;

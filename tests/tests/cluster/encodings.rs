@@ -7,7 +7,7 @@ use quire_tests::http::post;
 use rusqlite::Connection;
 use serde_json::json;
 
-/// Regression: the node's pooled HTTP connections kept the previous encoding for 30 s or more.
+/// The node's pooled HTTP connections must not keep the previous encoding.
 #[test]
 fn a_database_may_be_replaced_by_one_of_another_encoding() {
     let test = TestCluster::start(3, &[]);

@@ -155,7 +155,7 @@ fn a_cluster_that_lost_all_disks_returns_only_with_the_key() {
     assert_eq!(site.restored_rows(&site.url(), &key).unwrap(), "1,3,4,5");
 }
 
-/// Regression: the key became part of the value of the file's last variable.
+/// The key is appended to a file whose last line may lack a newline.
 #[test]
 fn a_new_key_gets_a_line_of_its_own() {
     let dir = tempfile::tempdir().unwrap();
@@ -210,7 +210,7 @@ fn a_member_with_a_wrong_key_serves_and_reports_it_before_a_failover() {
     assert_eq!(site.restored_rows(&site.url(), &key).unwrap(), "1,2,3");
 }
 
-/// Regression: the flag took effect although the cluster had refused it.
+/// A flag that the cluster has refused has no effect, even after the setting is unset.
 #[test]
 fn a_changed_flag_starts_no_plain_uploads() {
     let (site, plain, key) = (Site::new(), Site::new(), new_key());
@@ -225,7 +225,7 @@ fn a_changed_flag_starts_no_plain_uploads() {
     assert!(!plain.path().join("main").exists());
 }
 
-/// Regression: only the node's log said that the cluster still uploaded in plain.
+/// The cluster still uploads in plain, although a node's flag asks for encryption.
 #[test]
 fn the_status_names_a_flag_that_the_cluster_refuses() {
     let (plain, site) = (Site::new(), Site::new());
@@ -268,7 +268,7 @@ fn encryption_is_turned_on_and_rotated_once_all_members_have_the_key() {
     assert_eq!(second.restored_rows(&second.url(), &new).unwrap(), "1,2,3,4");
     assert!(second.restored_rows(&second.url(), &old).is_err());
 
-    // Regression: a forgotten prefix uploaded everything in plain.
+    // A forgotten prefix must not turn encryption off, so a plain archive needs an `unset` first.
     let third = Site::new();
     let config = |words: &[&str]| with_keys("", &[&["config"], words, &["--http-addr", &address]].concat());
     let set_plain = || config(&["set", "archive", third.path().to_str().unwrap()]);

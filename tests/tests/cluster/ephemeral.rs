@@ -132,7 +132,7 @@ fn a_successor_that_can_not_start_leaves_the_old_container_serving() {
     old_container_returns("1");
 }
 
-/// Regression: it kept the archive until its platform stopped it.
+/// The successor exits and gives the archive back, without waiting for its platform to stop it.
 #[test]
 fn a_successor_that_responds_with_errors_leaves_the_old_container_serving() {
     old_container_returns("500");
@@ -200,7 +200,7 @@ fn a_stop_that_leaves_commits_out_of_the_archive_fails() {
     stopped.unwrap();
 }
 
-/// Regression: the snapshot that follows a takeover overtook the transactions before it, and a kill left that gap.
+/// The snapshot that follows a takeover must not overtake the transactions before it, as a kill would leave that gap.
 #[test]
 fn the_archive_has_no_gap_at_any_time_after_a_takeover() {
     let listed = mock(&json!({})).run(|platform| {
@@ -372,7 +372,7 @@ fn after_a_switch_of_archives_the_old_one_is_refused() {
     assert!(why.contains("is out of date"), "{why}");
 }
 
-/// Regression: the status said that a kill would lose no commit, while the archive couldn't be restored.
+/// Until then the archive can't be restored, so a kill would lose everything.
 #[test]
 fn the_status_counts_all_commits_until_a_copy_is_uploaded() {
     let source = tempfile::tempdir().unwrap();

@@ -104,7 +104,7 @@ fn a_failed_delivery_shows_in_the_status_and_is_retried() {
     assert!(texts(&receiver)[0].contains("--pipeline on is ignored"), "{:?}", texts(&receiver));
 }
 
-/// Regression: a deleted webhook got a request every minute, for ever.
+/// A webhook that responds with 404 may have been deleted, so the message isn't retried until `quire notify` succeeds.
 #[test]
 fn a_rejected_message_waits_for_a_successful_test() {
     let receiver = Receiver::start(|number| Some(if number < 4 { 404 } else { 200 }));
@@ -122,7 +122,6 @@ fn a_rejected_message_waits_for_a_successful_test() {
     assert!(!run(&["status"]).contains("notify-failing"));
 }
 
-/// Regression: a fork was recorded as a revert of its source.
 #[test]
 fn a_revert_is_an_event_but_a_fork_is_not() {
     let archive = tempfile::tempdir().unwrap();

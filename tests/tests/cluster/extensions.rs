@@ -255,7 +255,6 @@ fn only_a_database_that_uses_an_extension_gets_its_tables() {
     assert!(count.contains("[[2]]"), "{count}");
 }
 
-/// Regression: each such connection leaked three descriptors.
 #[test]
 fn a_connection_closes_although_an_extension_keeps_statements() {
     let dir = tempfile::tempdir().unwrap();
@@ -339,7 +338,8 @@ fn sqlite_vec_gives_the_same_results_as_in_sqlite3() {
     );
     twins.write(&["INSERT INTO v(rowid, embedding, kind) VALUES (99, '[3, 4]', 'later')"]);
     twins.assert_same("", nearest);
-    // Regression: the dump of one table lacked its vectors. Then tables were taken for its own by their names.
+    // The dump of one virtual table has its vectors, but no other table whose name merely resembles those of its shadow
+    // tables.
     twins.write(&["CREATE TABLE v_owner(n)", "CREATE VIRTUAL TABLE v_next USING vec0(a float[2])"]);
     let inserted = twins.write_on_node(&["INSERT INTO v_owner VALUES (1)"]);
     twins.write(&["INSERT INTO v_owner VALUES (2)"]);
@@ -350,7 +350,7 @@ fn sqlite_vec_gives_the_same_results_as_in_sqlite3() {
     std::fs::write(twins.path("v.sql"), dump).unwrap();
     twins.sqlite3("v.db", &format!(".read {}", twins.path("v.sql")));
     assert_eq!(twins.sqlite3("v.db", nearest), twins.sqlite3("twin.db", nearest));
-    // Regression: the chunks of vectors are found by their rowids, which have a gap once a chunk is empty.
+    // A dump must keep the rowids by which the chunks of vectors are found. They have a gap once a chunk is empty.
     twins.write(&["DELETE FROM v WHERE rowid <= 8"]);
     twins.assert_dump_is_same(nearest);
 }
@@ -399,7 +399,7 @@ fn spatialite_gives_the_same_results_as_in_sqlite3() {
     );
 }
 
-/// Regression: the index referred to the rowids that the table had before the dump.
+/// The spatial index refers to rowids, so the dump must keep them.
 #[test]
 fn spatialite_finds_the_same_rows_in_a_restored_dump() {
     if !has_spatialite() {

@@ -219,7 +219,7 @@ fn an_open_transaction_outlasts_consecutive_changes() {
     round.finish();
 }
 
-/// Regression: a new leader took a member for down after 50 ms, and let the next writer go first.
+/// A member that doesn't respond at once may still hold the lease, so the next writer goes ahead only after a timeout.
 #[test]
 fn a_new_leader_waits_for_a_stalled_holder() {
     if !have_app() {
@@ -276,7 +276,7 @@ fn with_distant_replica(flags: &[&str], delay: Duration) -> Option<Fixture> {
     Some(fixture)
 }
 
-/// Regression: the replica's heartbeats took longer than the voters' liveness timeout, so it lost each contended lease.
+/// The replica's heartbeats take longer than the voters' liveness timeout.
 #[test]
 fn a_distant_read_replica_keeps_its_lease_while_another_writer_waits() {
     let flags = [QUICK_ELECTIONS, "--leader manual"];
@@ -300,7 +300,7 @@ fn a_distant_read_replica_keeps_its_lease_while_another_writer_waits() {
     round.fixture.test.wait("three commits in a row", || (0..3).all(|_| commits()));
 }
 
-/// Regression: only the round trips to voters were measured, so a new leader didn't wait for a distant read replica.
+/// A new leader's wait for lease holders allows for the round trip to read replicas as well as to voters.
 #[test]
 fn an_open_transaction_on_a_distant_read_replica_commits() {
     let Some(mut fixture) = with_distant_replica(FLAGS, Duration::from_millis(200)) else { return };

@@ -248,7 +248,7 @@ fn a_commit_waits_for_a_large_file() {
     site.wait("the space", || database.metadata().unwrap().len() < 10 << 20);
 }
 
-/// Regression: other writers got `SQLITE_BUSY`, or had the waiting commit's lease revoked.
+/// While a commit waits for its files, it keeps its lease, and other writers don't get `SQLITE_BUSY`.
 #[test]
 fn a_backlog_of_files_fails_no_other_writer() {
     const WRITERS: &str = "
@@ -268,7 +268,7 @@ with ThreadPoolExecutor() as pool:
     }
 }
 
-/// Regression: its lock call lasted as long as the backlog, which blocked all readers of its process.
+/// Its lock call gives up without waiting for the backlog, as that call blocks all readers of its process.
 #[test]
 fn a_supervised_writer_is_not_held_behind_a_backlog() {
     const WRITERS: &str = "
@@ -291,7 +291,6 @@ assert not db.in_transaction and child.wait() == 0
     site.run(1, WRITERS);
 }
 
-/// Regression: the status was healthy while all responses waited.
 #[test]
 fn responses_that_wait_for_files_are_a_fault() {
     let mut test = TestCluster::prepare(2, &[]);
@@ -378,7 +377,7 @@ fn a_name_near_the_path_limit_is_set_aside() {
     assert_eq!(site.set_aside(1), ["local\n"]);
 }
 
-/// Regression: in a new cluster, an empty machine could be the first, and the real files were set aside.
+/// In a new cluster, a machine with an empty directory must not import first, as the real files would be set aside.
 #[test]
 fn the_first_import_belongs_to_the_machine_that_has_files() {
     let mut site = Site::new(2, &[]);
@@ -428,7 +427,7 @@ fn no_stored_name_leads_outside_the_directory() {
     }
 }
 
-/// Regression: after an undo had left a row without its chunks, the app never started again.
+/// A file whose row lacks its chunks keeps the app from starting, so the status says how to repair it.
 #[test]
 fn damaged_content_is_named_and_each_way_out_works() {
     let archive = tempfile::tempdir().unwrap();
@@ -539,13 +538,13 @@ fn skipped_files_are_reported_and_old_ones_can_be_extracted() {
     let extract =
         ["db", "extract", "data/d", "--app", "counter", "--at", &at, "--data-dir", data_dir, "--output", to];
     assert!(quire_fails(&extract).contains("--force"));
-    // Regression: a private file got the stored mode.
+    // A private file that is overwritten keeps its mode.
     let file = site.data(1).join("d/f");
     std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     assert!(quire(&[&extract[..], &["--force"]].concat()).status.success());
     assert_eq!(std::os::unix::fs::MetadataExt::mode(&file.metadata().unwrap()) & 0o777, 0o600);
     site.wait("the old content", || site.stored("d/f") == "old");
-    // Regression: a WAL was overwritten.
+    // A database's WAL is never overwritten, even with `--force`.
     let (database, wal) = (site.test.dir.path().join("z.db"), site.test.dir.path().join("z.db-wal"));
     std::fs::write(database, format!("SQLite format 3\0{:4080}", "")).unwrap();
     std::fs::write(&wal, "commits").unwrap();
@@ -558,7 +557,7 @@ fn skipped_files_are_reported_and_old_ones_can_be_extracted() {
     assert!(get(&node.http, "/db/changes?db=counter.files").status >= 400);
 }
 
-/// Regression: such a write was stored only when the file was closed.
+/// Such a write must be stored while the file is still open.
 #[test]
 fn commits_and_responses_wait_for_another_process_that_writes_through_a_mapping() {
     const OTHER: &str = "
@@ -601,7 +600,7 @@ fn a_large_open_log_is_listed_as_unverified_under_a_healthy_verdict() {
     site.wait("its end", || !site.status().contains(&line));
 }
 
-/// Regression: a deposed app acknowledged a write, as its node's outdated replica had the same content.
+/// The replica of a deposed app may be outdated, so equal content doesn't prove that the write is stored.
 #[test]
 fn a_change_that_equals_the_local_replica_needs_a_quorum() {
     let mut site = Site::new(1, &[]);
@@ -613,7 +612,6 @@ fn a_change_that_equals_the_local_replica_needs_a_quorum() {
     site.wait("a log entry", || index() > before);
 }
 
-/// Regression: a machine with fewer directories took over without the others.
 #[test]
 fn an_app_does_not_start_without_one_of_its_directories() {
     let mut site = Site::new(1, &[]);
@@ -628,7 +626,7 @@ fn an_app_does_not_start_without_one_of_its_directories() {
     }
 }
 
-/// Regression: a machine that had missed a restore took its newer files for replicated ones, and deleted them.
+/// A machine that has missed the restore may have the only copy of its newer files.
 #[test]
 fn files_that_a_restored_database_never_had_are_set_aside() {
     let mut site = Site::new(2, &[]);
@@ -697,8 +695,8 @@ fn upload_database(value: &str) -> String {
     )
 }
 
-/// Regression: a standby that restarted imported its copy, and served that after a failover. One that had missed the
-/// import couldn't start.
+/// The copy that `--files` has made may be outdated. The standby keeps it as a file, and links it once the active machine
+/// has imported the original.
 #[test]
 fn a_standby_does_not_import_its_copy_of_a_file() {
     let mut site = Site::new(2, &[]);
@@ -729,7 +727,7 @@ fn a_standby_does_not_import_its_copy_of_a_file() {
     assert_eq!((original.is_symlink(), site.set_aside(2)), (true, vec![]));
 }
 
-/// Regression: the standby exited, and advised restoring its outdated copy over the database.
+/// The standby replaces its outdated copy with a link, and doesn't treat it as a conflict.
 #[test]
 fn a_replicated_file_can_become_a_database() {
     let mut site = Site::new(2, &[]);
@@ -745,11 +743,10 @@ fn a_replicated_file_can_become_a_database() {
     site.start_active(1);
     site.wait("the link", || copy.is_symlink());
     assert!(!copy.with_extension("db.before-quire").exists() && site.set_aside(2).is_empty());
-    // Regression: the takeover wrote the journals again that the import had removed.
+    // The takeover doesn't bring back the journals that the import has removed.
     assert_eq!(["shop.db-wal", "shop.db-shm"].map(|name| site.data(1).join(name).exists()), [false; 2]);
 }
 
-/// Regression: the standbys were ready, and had the database that the app had replaced.
 #[test]
 fn a_standby_is_not_ready_if_a_file_has_replaced_a_database() {
     let mut site = Site::new(2, &[]);
@@ -758,13 +755,13 @@ fn a_standby_is_not_ready_if_a_file_has_replaced_a_database() {
     site.launch(2);
     site.run(1, &upload_database("restored"));
     site.wait("the report", || site.status().contains("shop.db is a database's link here"));
-    // Regression: the file was never written if `--dir` removed the link later.
+    // The standby writes the file once the link is gone, as when `--dir` removes it later.
     let [original, copy] = [1, 2].map(|node| site.data(node).join("shop.db"));
     fs::remove_file(&copy).unwrap();
     site.wait("the copy", || fs::read(&copy).ok() == fs::read(&original).ok());
 }
 
-/// Regression: the standby deleted the only other copy of that file when it took over.
+/// The standby's copy may be the only one left, so it must not be deleted.
 #[test]
 fn a_file_that_has_replaced_a_database_is_set_aside_at_a_takeover() {
     let mut site = Site::new(2, &[]);
@@ -780,7 +777,7 @@ fn a_file_that_has_replaced_a_database_is_set_aside_at_a_takeover() {
     );
 }
 
-/// Regression: standbys were ready without a database that had left `--dir`, or whose flag they lacked.
+/// The standby lacks `--dir`, and one of the databases has been moved out of that directory.
 #[test]
 fn a_link_to_a_database_fails_over_without_its_flag() {
     let mut site = Site::new(2, &[]);
@@ -804,7 +801,7 @@ fn a_link_to_a_database_fails_over_without_its_flag() {
     assert!(!site.data(2).join("live/ann.db").is_symlink() && site.set_aside(2).is_empty());
 }
 
-/// Regression: the app was stopped while its rename waited for the directory's successor.
+/// The rename fails with `EBUSY`, and the app keeps running.
 #[test]
 fn a_directory_with_databases_is_not_renamed() {
     let mut site = Site::new(1, &[]);
@@ -832,7 +829,7 @@ fn a_backup_of_files_is_a_sqlite_archive() {
     }
 }
 
-/// Regression: all users could read an app's keys in its backups.
+/// An app's files may include its keys.
 #[test]
 fn new_copies_of_an_apps_files_are_private() {
     let archive = tempfile::tempdir().unwrap();
@@ -859,7 +856,6 @@ fn new_copies_of_an_apps_files_are_private() {
     assert!(errors.matches("chmod o-r").count() == 1 && errors.contains("old.db"), "{errors}");
 }
 
-/// Regression: the app stayed down after a failover, and nothing said why.
 #[test]
 fn the_status_names_the_lock_files_of_an_app_that_fails_to_start() {
     let mut site = Site::new(1, &[]);

@@ -155,7 +155,6 @@ fn a_reader_waits_for_a_node_and_warns_once() {
     assert!(follower.child.0.try_wait().unwrap().is_none());
 }
 
-/// Regression: the node kept writing to deleted files, so readers got no changes until it restarted.
 #[test]
 fn readers_continue_after_the_feed_files_are_deleted() {
     let shop = Shop::start(1, &[]);
@@ -194,7 +193,7 @@ fn readers_continue_after_the_feed_files_are_deleted() {
     assert_eq!(ids(&follower.until(shop.write("INSERT INTO item VALUES (4, 'milk')"))), [4]);
 }
 
-/// Regression: the command kept running until it had something to print.
+/// The command exits even if it has nothing to print.
 #[test]
 fn a_reader_exits_when_its_pipe_is_closed() {
     let shop = Shop::start(1, &[]);
@@ -311,7 +310,7 @@ fn a_webhook_is_served_by_one_node_at_a_time() {
     received(2);
 }
 
-/// Regression: a recovery reuses indexes, so readers skipped new commits once the log had grown past their positions.
+/// A recovery reuses indexes, so a reader that kept its position would skip new commits once the log has grown past it.
 #[test]
 fn readers_are_refused_after_a_recovery_that_reuses_their_positions() {
     let mut shop = Shop::start(3, &[]);
@@ -363,7 +362,7 @@ fn readers_are_refused_after_a_recovery_that_reuses_their_positions() {
     );
 }
 
-/// Regression: after a restart, the feed reported no changes for the commits that its replica lacked.
+/// Even after a restart, the feed must not report that nothing has changed in the commits that its replica lacks.
 #[test]
 fn a_replica_that_a_snapshot_left_behind_serves_no_feed() {
     let mut shop = Shop::start(3, &[]);

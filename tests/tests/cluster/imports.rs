@@ -135,7 +135,7 @@ fn column_type_inference_is_lossless() {
         [null, 12.0, "90210", "1", "2", null]
     ]);
     assert_eq!(importer.rows("SELECT * FROM types"), expected);
-    // Decimal commas, as most European spreadsheets write them. Regression: the sum was 13.234.
+    // Decimal commas, as most European spreadsheets write them.
     importer.import("comma.csv", b"item;price;n\ntea;12,50;1\ncups;1.234,50;2\n", &[]);
     assert_eq!(importer.schema("comma"), "CREATE TABLE comma(item TEXT, price REAL, n INTEGER)");
     assert_eq!(importer.rows("SELECT sum(price) FROM comma"), json!([[1247.0]]));
@@ -145,7 +145,7 @@ fn column_type_inference_is_lossless() {
     assert_eq!(importer.rows("SELECT b FROM lists"), json!([["1,2"]]));
     importer.import("explicit.csv", b"a,b\nx,\"1,2\"\n", &["--decimal-comma"]);
     assert_eq!(importer.rows("SELECT b FROM explicit"), json!([[1.2]]));
-    // English spreadsheets write 1,234.50. Regression: the sum was 5.5.
+    // English spreadsheets write 1,234.50.
     importer.import("thousands.csv", b"item,price\ntea,4.50\ncups,\"1,234.50\"\n", &[]);
     assert_eq!(importer.rows("SELECT sum(price) FROM thousands"), json!([[1239.0]]));
     importer.import("integers.csv", b"a;b\nx;1,234\n", &["--thousands-comma"]);
@@ -313,8 +313,7 @@ fn standard_input_and_scripts_are_imported() {
     assert!(printed.contains("ü, x"), "{printed}");
 }
 
-/// Regression: duplicate headings took cubic time, each comma took 240 bytes, and skipping continued past the end of
-/// the input.
+/// Many duplicate headings, millions of separators and a skip beyond the end of the input must not exhaust time or memory.
 #[test]
 fn texts_beyond_the_limits_are_refused() {
     let test = TestCluster::start(1, &[]);
@@ -335,7 +334,7 @@ fn texts_beyond_the_limits_are_refused() {
     }
 }
 
-/// Regression: `.import` kept numbers as text and imported empty rows, and prices became text without a warning.
+/// This includes the shell's `.import`. All agree on types, empty rows and warnings.
 #[test]
 fn all_ways_to_import_make_the_same_decisions() {
     let importer = Importer::start(1);

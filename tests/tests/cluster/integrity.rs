@@ -133,7 +133,7 @@ pub(crate) fn purge_log(fixture: &Fixture, entry: u64) {
     }
 }
 
-/// Regression: the repair installed the state before the transaction, and the replica had discarded the first parts.
+/// The replica has discarded the first parts, so the state before the transaction isn't enough to repair it.
 #[test]
 fn a_replica_that_is_repaired_amid_a_large_transaction_gets_the_commit() {
     if !have_app() {
@@ -164,7 +164,7 @@ fn a_replica_that_is_repaired_amid_a_large_transaction_gets_the_commit() {
     assert_everywhere(&fixture);
 }
 
-/// Regression: the rebuilt files lacked the parts that the old ones had received.
+/// Only the old files have received the first parts.
 #[test]
 fn a_replica_that_loses_its_wal_index_amid_a_large_transaction_gets_the_commit() {
     if !have_app() {
@@ -177,7 +177,7 @@ fn a_replica_that_loses_its_wal_index_amid_a_large_transaction_gets_the_commit()
     assert_everywhere(&fixture);
 }
 
-/// Regression: the other nodes treated its commits as a gap of their own, and were repaired from its stale replica.
+/// The other nodes must not take its commits for a gap of their own, and be repaired from its stale replica.
 #[test]
 fn a_replica_that_lost_parts_does_not_roll_back_others_as_leader() {
     if !have_app() {
@@ -198,7 +198,7 @@ fn a_replica_that_lost_parts_does_not_roll_back_others_as_leader() {
     assert_everywhere(&fixture);
 }
 
-/// Regression: the fenced replica skipped the entry, and treated the next term as proof that it would never commit.
+/// A fenced replica skips the entry, so a later term doesn't prove that the entry has failed to commit.
 #[test]
 fn a_pending_commit_on_a_fenced_replica_is_not_reported_as_refused() {
     if !have_app() {
@@ -288,7 +288,7 @@ fn a_large_transaction_whose_leader_dies_does_not_pin_the_log() {
     abandon_large_transaction(true, false);
 }
 
-/// Regression: the new chain began without the first parts, skipped the last one, and reported its entry as archived.
+/// The new chain begins after the transaction's first parts.
 #[test]
 fn an_archive_that_begins_amid_a_large_transaction_has_the_commit() {
     if !have_app() {

@@ -158,7 +158,6 @@ fn the_operator_cannot_choose_an_excluded_node() {
     assert!(why.contains("the setting `leader` excludes it"), "{why}");
 }
 
-/// Regression: the leader handed over to a node that lacked its log, and so did the winner of each following election.
 #[test]
 fn the_leadership_moves_to_a_pinned_node_only_once_that_has_the_log() {
     const PINNED: u64 = 3;
@@ -183,7 +182,8 @@ fn the_leadership_moves_to_a_pinned_node_only_once_that_has_the_log() {
     assert_eq!(test.node(PINNED).raft()["term"], term + 1);
 }
 
-/// Regression: the leadership followed the writes, and HTTP writes to the blocked database then failed on all nodes.
+/// The leadership doesn't follow the writes to that node, as HTTP writes to the blocked database would then fail on all
+/// nodes.
 #[test]
 fn the_leadership_avoids_a_node_with_a_stopped_app() {
     if !have_app() {
@@ -205,7 +205,7 @@ fn the_leadership_avoids_a_node_with_a_stopped_app() {
     stalled.kill();
 }
 
-/// Regression: the leadership followed the writes, which stopped the archive.
+/// The leadership doesn't follow the writes to that node, as only the leader uploads.
 #[test]
 fn the_leadership_avoids_a_node_that_cannot_write_the_archive() {
     let site = crate::archive_history::Site::new();

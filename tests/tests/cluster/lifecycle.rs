@@ -75,7 +75,6 @@ fn assert_exits(test: &mut TestCluster, id: u64, words: &str) {
     assert!(log.lines().last().unwrap().contains(words), "{log}");
 }
 
-/// Regression: the node became a ready member, with the other cluster's rows.
 #[test]
 fn a_volume_of_another_incarnation_is_refused() {
     let mut test = founders(&[]);
@@ -94,7 +93,7 @@ fn a_volume_of_another_incarnation_is_refused() {
     assert_eq!([rows(&test, 1), rows(&test, 2)], ["1", "1"]);
 }
 
-/// Regression: the node asked its former peers by id, got no response, and waited forever.
+/// None of the node's former peers responds under its id.
 #[test]
 fn a_volume_of_another_incarnation_is_refused_at_a_new_address_and_among_other_ids() {
     let mut test = TestCluster::start(3, &[QUICK_ELECTIONS]);
@@ -115,7 +114,7 @@ fn a_volume_of_another_incarnation_is_refused_at_a_new_address_and_among_other_i
     assert_exits(&mut test, 3, "this data directory belongs to another cluster");
 }
 
-/// Regression: the last of two voters to stop needed no other vote, and acknowledged writes beside the new cluster.
+/// The last of two voters to stop needs no other vote, so it could acknowledge writes beside the new cluster.
 #[test]
 fn the_volume_of_a_sole_voter_is_refused_among_nodes_of_another_incarnation() {
     let mut test = TestCluster::start(2, &[QUICK_ELECTIONS]);
@@ -134,8 +133,8 @@ fn the_volume_of_a_sole_voter_is_refused_among_nodes_of_another_incarnation() {
     });
 }
 
-/// Regression: a node that was killed while it installed a restored archive joined the old cluster later. It took its
-/// files for replicas that were ahead of the log, and served them.
+/// A node that is killed while it installs a restored archive has such files. If it joins a cluster later, it sets them
+/// aside, even if they seem ahead of the log.
 #[test]
 fn a_node_without_a_log_does_not_use_the_replicas_in_its_directory() {
     let mut other = TestCluster::start(1, &[]);
@@ -152,8 +151,8 @@ fn a_node_without_a_log_does_not_use_the_replicas_in_its_directory() {
     assert!(files.any(|file| file.unwrap().file_name().to_string_lossy().starts_with("main.db.aside-")));
 }
 
-/// Regression: the empty nodes elected the one that lacked a commit. Or the first of them took the archive over later,
-/// and overwrote its databases.
+/// The volume that returns first lacks a commit, so the empty nodes must not elect its node. Nor may they take the archive
+/// over and overwrite its databases.
 #[test]
 fn empty_nodes_that_wait_for_the_archive_neither_vote_nor_restore_once_a_volume_is_back() {
     let site = Site::new();
@@ -203,7 +202,7 @@ fn a_founder_acknowledges_no_commit_until_a_majority_has_joined() {
     wait_intended_voters(&test, 2, "3");
 }
 
-/// Regression: the clone elected itself before it was refused, and the replica stopped as diverged.
+/// The clone is refused before it raises its term, so the read replica keeps following the original.
 #[test]
 fn the_clone_of_a_sole_voter_exits_without_campaigning() {
     let mut test = TestCluster::prepare(2, &[]);
@@ -227,7 +226,7 @@ fn the_clone_of_a_sole_voter_exits_without_campaigning() {
     assert_eq!(rows(&test, 2), "1,2,3");
 }
 
-/// Regression: the node stopped without lending the vote that it was just getting back.
+/// The node lends its vote even if it is just getting that vote back.
 #[test]
 fn one_of_two_voters_that_stops_right_after_its_start_leaves_the_other_writable() {
     let mut test = TestCluster::start(2, &[QUICK_ELECTIONS]);
@@ -243,7 +242,6 @@ fn one_of_two_voters_that_stops_right_after_its_start_leaves_the_other_writable(
     }
 }
 
-/// Regression: the signal was lost, and the node ran on.
 #[test]
 fn a_node_stops_on_a_signal_that_arrives_while_it_installs_its_handler() {
     let mut test = TestCluster::prepare(1, &[]);
@@ -283,7 +281,7 @@ fn with_vacancy() -> TestCluster {
     test
 }
 
-/// Regression: one of the two remaining voters lent its vote, and the other acknowledged commits alone.
+/// Neither of the two remaining voters lends its vote when it stops.
 #[test]
 fn a_cluster_of_three_with_a_vacancy_commits_nothing_with_one_copy() {
     let mut test = with_vacancy();
@@ -308,7 +306,7 @@ fn a_cluster_of_three_with_a_vacancy_commits_nothing_with_one_copy() {
     assert_eq!(rows(&test, 1), "1,2,3");
 }
 
-/// Regression: a replacement counted only from its promotion on.
+/// A joining node counts as a voter even before its promotion.
 #[test]
 fn no_vote_is_lent_while_a_third_voter_joins() {
     let mut test = TestCluster::start(2, &["--leader manual"]);
@@ -339,7 +337,7 @@ fn a_recovery_leaves_no_vacancy() {
     wait_intended_voters(&test, new, "2");
 }
 
-/// Regression: it founded a cluster that none of the listed nodes knew of.
+/// It must not found a cluster that the listed nodes don't know of.
 #[test]
 fn a_node_that_join_does_not_name_only_joins() {
     let mut test = TestCluster::prepare(4, &[]);
@@ -366,7 +364,7 @@ fn a_founder_need_not_reach_its_own_entry_of_join() {
     start_all(&mut test);
 }
 
-/// Regression: they started a second cluster, beside a member that had later commits.
+/// The fourth member may have later commits, so a restore could start a second cluster beside it.
 #[test]
 fn three_empty_founders_do_not_restore_a_cluster_of_four() {
     let site = Site::new();
@@ -382,8 +380,8 @@ fn three_empty_founders_do_not_restore_a_cluster_of_four() {
     test.wait("the founder to wait", || reason().contains("its cluster has 4 voters"));
 }
 
-/// Regression: without an archive to count the voters, they started a second, empty cluster. A long election timeout
-/// delayed the voter's announcement beyond their wait.
+/// Without an archive to count the voters, the founders rely on the follower's announcement. It must arrive in time even
+/// with a long election timeout.
 #[test]
 fn empty_founders_wait_while_a_follower_of_their_cluster_runs() {
     let mut test = founders_beside_fourth_voter(1, "--election-timeout-ms 1500");
@@ -392,7 +390,7 @@ fn empty_founders_wait_while_a_follower_of_their_cluster_runs() {
     start_all(&mut test);
 }
 
-/// Regression: only followers announced themselves, and the founders gave up on one that was recovered.
+/// A leader announces itself to the founders as a follower does, and they keep waiting after it has been recovered.
 #[test]
 fn empty_founders_wait_while_the_leader_of_their_cluster_runs_or_is_recovered() {
     let mut test = founders_beside_fourth_voter(4, QUICK_ELECTIONS);
@@ -432,7 +430,7 @@ fn founders_beside_fourth_voter(leader: u64, elections: &str) -> TestCluster {
     test
 }
 
-/// Regression: a member took the nodes that its outdated `--join` named for its own voters, and exited.
+/// An outdated `--join` may name nodes that aren't the member's voters, so their incarnation is no reason to exit.
 #[test]
 fn a_member_without_a_leader_waits_although_join_names_another_incarnation() {
     let mut test = TestCluster::start(3, &[QUICK_ELECTIONS]);
@@ -450,7 +448,7 @@ fn a_member_without_a_leader_waits_although_join_names_another_incarnation() {
     assert_eq!(rows(&test, 2), "1");
 }
 
-/// Regression: each node asked the others only at their old addresses, and all waited.
+/// All addresses change at once, so no node finds a peer at that peer's old address.
 #[test]
 fn voters_can_exchange_their_addresses() {
     let mut test = TestCluster::start(3, &[QUICK_ELECTIONS]);
@@ -463,7 +461,7 @@ fn voters_can_exchange_their_addresses() {
     (1..=3).for_each(|id| assert_eq!(rows(&test, id), "1"));
 }
 
-/// Regression: the node took the address in `--join` for another cluster, and advised an empty directory.
+/// The node in `--join` still has the old key, and must not be taken for another cluster.
 #[test]
 fn the_last_member_restarts_after_a_rotation_has_locked_out_the_node_that_it_joined() {
     let mut test = TestCluster::start(2, &[]);

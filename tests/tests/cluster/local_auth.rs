@@ -214,7 +214,7 @@ fn assert_untouched(node: &LocalNode) {
     assert_eq!(status(node, "/status", &[]), Some(401));
 }
 
-/// Regression: requests were authorized only on arrival, and ran once the node had the cluster's data.
+/// A request that arrives before the node knows the cluster's settings is authorized again before it runs.
 #[test]
 fn requests_that_wait_for_a_node_to_join_are_refused() {
     let mut test = TestCluster::start(1, &["--local-auth"]);
@@ -304,7 +304,7 @@ fn a_write_during_a_key_rotation_either_succeeds_or_is_refused_without_effect() 
     assert_eq!(run(test.node(1), &["shell", "SELECT count(*) FROM t"]), written.into_inner().to_string());
 }
 
-/// Regression: in a system container, the node's unit sees another boot id, and root was locked out.
+/// In a system container, the node's unit sees another boot id than the commands do, which must not lock root out.
 #[test]
 fn a_command_with_another_boot_id_needs_the_nodes_own_file() {
     let test = TestCluster::start(1, &["--local-auth"]);

@@ -18,7 +18,6 @@ fn quire(home: &Path, args: &[&str]) -> String {
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
 
-/// Regression: `quire status` said "start the node" beside a node with another address.
 #[test]
 fn commands_use_the_address_of_the_node_that_runs_in_the_default_directory() {
     let mut test = TestCluster::prepare(1, &[]);

@@ -248,8 +248,8 @@ fn a_closed_database_is_dropped_and_its_name_reused() {
     assert!(!response.contains("error"), "{response}");
 }
 
-/// A connection that hasn't read yet holds no lock, so a node that restarts may leave its database closed, or open and
-/// close it. Regression: the first statement waited for a wal-index that the node didn't build, and failed.
+/// A connection that hasn't read yet holds no lock, so a node that restarts may leave its database closed, or open and close
+/// it. The node must still build the wal-index for the connection's first statement.
 #[test]
 fn an_unused_connection_survives_a_restart_that_closes_its_database() {
     if !Program::Python.is_available() {

@@ -51,7 +51,7 @@ fn a_node_without_a_cluster_does_not_block_a_join() {
     test.start_node(3);
     test.node_mut(2).set_flags(&["--join", &founder]);
     test.start_node(2);
-    // Regression: a request to the isolated node timed out after 65 s.
+    // The join must finish well before a request to the isolated node would time out.
     let votes = |c: &LocalCluster| c.node(2).unwrap().voters().is_some_and(|voters| voters == [1, 2]);
     test.cluster.wait("the node to join", scaled_timeout() / 2, votes).unwrap();
 }
@@ -67,7 +67,7 @@ fn a_follower_is_removed_and_replaced() {
     add_voter(&mut fixture);
 }
 
-/// Regression: `quire leader --step-down` waited for the new leader, and then got "leader not found" for its name.
+/// `quire leader --step-down` asks for the new leader's name as soon as the wait ends.
 #[test]
 fn a_node_reports_the_new_leader_after_waiting_for_a_transfer() {
     let test = TestCluster::start(3, &[]);
@@ -84,12 +84,11 @@ fn a_node_reports_the_new_leader_after_waiting_for_a_transfer() {
     }
 }
 
-/// Regression: stopping an app on a second machine left the first one without a quorum.
 #[test]
 fn a_two_node_cluster_stays_writable_when_either_node_stops() {
     let mut test = TestCluster::prepare(2, &[QUICK_ELECTIONS]);
     for id in [1, 2] {
-        // Regression: a stopping node that lingered requested its vote again, got it, and then exited.
+        // A stopping node that lingers must not request its vote again before it exits.
         test.node_mut(id).env = vec![("QUIRE_LINGERS".into(), "1".into())];
         test.start_node(id);
     }
@@ -142,7 +141,7 @@ fn members_can_change_their_addresses() {
     println!("{} transactions", fixture.check());
 }
 
-/// Regression: the node warned that it couldn't update its membership, as there was no leader until it was elected.
+/// The node can't update its address in the membership until it has elected itself, and that wait is normal.
 #[test]
 fn a_lone_node_moves_without_a_warning() {
     let mut test = TestCluster::start(1, &[]);
@@ -550,7 +549,7 @@ fn three_nodes_start_a_cluster_together() {
     }
 }
 
-/// Regression: nodes on two machines both advertised 127.0.0.1:4001, and each mistook itself for the other.
+/// Nodes on two machines may both advertise 127.0.0.1:4001, and a node must not mistake itself for its peer.
 #[test]
 fn a_node_that_advertises_a_peers_address_is_reported_unreachable() {
     let mut test = TestCluster::prepare(2, &[]);

@@ -14,7 +14,7 @@ fn metric(test: &TestCluster, node: u64, name: &str) -> Option<f64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
 
-/// Regression: a new leader reported the whole log as the lag of a member that was down.
+/// A new leader doesn't know how many entries that member lacks, so it reports the lag only in seconds.
 #[test]
 fn the_lag_of_a_dead_member_grows_until_it_is_back() {
     let mut test = TestCluster::start(3, &[]);
@@ -35,7 +35,7 @@ fn the_lag_of_a_dead_member_grows_until_it_is_back() {
     }
 }
 
-/// Regression: the status could fail while no metric showed a fault.
+/// A fault that fails the status also shows in a metric.
 #[test]
 fn every_node_exports_its_findings_also_without_a_quorum() {
     let mut test = TestCluster::start(3, &[]);
@@ -123,7 +123,6 @@ fn the_monitor_address_needs_no_user_and_shows_no_names() {
     assert_eq!(post(&monitor, "/metrics", "").status, 405);
 }
 
-/// Regression: nothing warned of a certificate's end, and a reload accepted an expired one.
 #[test]
 fn an_expiring_certificate_is_reported_and_an_expired_one_is_not_reloaded() {
     let mut test = TestCluster::prepare(1, &[]);

@@ -34,8 +34,8 @@ fn insert(fixture: &Fixture, node: u64, bytes: usize) -> bool {
     execute(fixture, node, &format!("INSERT INTO blobs VALUES (randomblob({bytes}))"))
 }
 
-/// Regression: the leader kept its term, and nothing committed. Its log is the longest, it receives everything, and the
-/// setting prefers it, so the leadership could return to it in two ways.
+/// The leader's log is the longest, it receives everything, and the setting prefers it, so the leadership could return to it
+/// in two ways.
 #[test]
 fn a_leader_whose_entries_are_dropped_is_replaced() {
     let Some(fixture) = start(&[QUICK_ELECTIONS, "--leader 1"]) else { return };
@@ -81,7 +81,7 @@ fn state_of_node_3(fixture: &Fixture) -> (bool, Vec<Value>) {
     (list["nodes"][2]["reachable"] == true, findings.map(|it| it["cause"].clone()).collect())
 }
 
-/// Regression: the leader's requests waited behind the backlog, so the status advised to replace the node.
+/// The member counts as reachable even while a backlog of entries fills its link.
 #[test]
 fn a_member_that_catches_up_is_behind_and_not_down() {
     let Some(fixture) = start(&["--leader manual"]) else { return };
@@ -94,7 +94,6 @@ fn a_member_that_catches_up_is_behind_and_not_down() {
     });
 }
 
-/// Regression: `/readyz` was 200, however far behind the node was.
 #[test]
 fn a_member_that_gets_no_entries_is_not_ready() {
     let Some(fixture) = start(&["--leader manual"]) else { return };
@@ -112,7 +111,7 @@ fn a_member_that_gets_no_entries_is_not_ready() {
     fixture.test.wait("the node to be ready again", || readyz("").status == 200);
 }
 
-/// Regression: its app got the lease, and held it while it waited for entries.
+/// The app must not hold the lease while it waits for entries.
 #[test]
 fn the_app_of_a_member_that_gets_no_entries_does_not_block_other_writers() {
     let Some(fixture) = start(&["--leader manual"]) else { return };

@@ -16,7 +16,6 @@ fn start(names: &[&str]) -> TestCluster {
     test
 }
 
-/// Regression: a name was refused, and an id that was no member's was accepted.
 #[test]
 fn the_setting_leader_takes_names_and_only_members() {
     let test = start(&["a", "b"]);
@@ -27,7 +26,7 @@ fn the_setting_leader_takes_names_and_only_members() {
     assert!(quire_fails(&set("a,z")).contains("nor the name of a member"));
 }
 
-/// Regression: for ten seconds, a name selected the node that had had it before.
+/// A name that has just passed to another node selects that node at once.
 #[test]
 fn names_are_resolved_as_they_are_now() {
     let mut test = start(&["a", "b", "c"]);
@@ -67,7 +66,7 @@ fn add(test: &mut TestCluster, name: &str) -> u64 {
     id
 }
 
-/// Regression: only the older nodes knew the name.
+/// The member is dead before the new node joins, so the two have never met.
 #[test]
 fn a_new_node_can_remove_a_dead_member_by_its_name() {
     let mut test = start(&["a", "b", "c"]);
@@ -111,7 +110,7 @@ fn a_live_or_ambiguously_named_member_is_not_replaced() {
     test.wait_voters(&[1, 2, 3, twin, third]);
 }
 
-/// Regression: the first two nodes had begun to join the third, and waited for it forever.
+/// The first two nodes begin to join the third, and must stop waiting for it once it has lost its disk, too.
 #[test]
 fn nodes_that_lose_their_disks_one_after_the_other_start_a_cluster() {
     let mut test = start(&["a", "b", "c"]);

@@ -272,7 +272,6 @@ fn an_archive_in_s3_is_written_and_restored() {
     assert!(!done && printed.contains("SignatureDoesNotMatch"), "{printed}");
 }
 
-/// Regression: without the system's CA certificates, even a store with HTTP failed with "builder error".
 #[test]
 fn only_https_needs_ca_certificates() {
     let mut store = S3::start(&json!({}));
@@ -328,7 +327,7 @@ fn a_multipart_upload_survives_store_failures() {
     wait("no part to be left", || !store.has_uploads()).unwrap();
 }
 
-/// Regression: the completion was repeated for 15 minutes, although the file was complete.
+/// The file is complete although the response is lost, so the node must not keep repeating the completion.
 #[test]
 fn a_lost_response_to_a_block_list_does_not_stall_the_archive() {
     let mut store = S3::start(&json!({ "blocks": 1 }));
@@ -365,8 +364,8 @@ fn uploads_that_a_node_did_not_finish_are_aborted() {
     assert_rows(&store.restore(), 800);
 }
 
-/// Regression: the journal of some transactions existed, so their page file was never uploaded, and Litestream rejected
-/// all later files.
+/// A transaction's page file is uploaded after the restart even if its journal already exists, as Litestream rejects all
+/// files after a gap.
 #[test]
 fn a_crash_between_two_uploads_leaves_no_gap() {
     let mut store = S3::start(&json!({}));
@@ -390,7 +389,7 @@ fn a_crash_between_two_uploads_leaves_no_gap() {
     assert_eq!(list["archive"][0]["gaps"], json!([]), "{list}");
 }
 
-/// Regression: after a restart, no database was archived any more.
+/// This holds after a restart, when the node can't read one database's archived files.
 #[test]
 fn files_in_cold_storage_stop_no_uploads() {
     let mut store = S3::start(&json!({}));
@@ -407,7 +406,7 @@ fn files_in_cold_storage_stop_no_uploads() {
     store.write("INSERT INTO t(x) VALUES (1)");
     store.await_archive();
     assert!(store.status("store.archive.error").to_string().contains("cold can't be restored"));
-    // Regression: the fault outlasted the thaw.
+    // The fault ends once the files are thawed.
     store.control("/faults", &json!({}));
     wait("the thaw", || store.status("store.archive.error").is_null()).unwrap();
     store.end_node(Signal::SIGTERM);
@@ -431,7 +430,6 @@ fn after_uploads(count: u64) -> S3 {
     store
 }
 
-/// Regression: that was only logged.
 #[test]
 fn a_snapshot_that_the_store_refuses_to_read_is_a_fault_and_stops_no_upload() {
     let mut store = after_uploads(3);
@@ -447,7 +445,7 @@ fn a_snapshot_that_the_store_refuses_to_read_is_a_fault_and_stops_no_upload() {
     assert_eq!(store.status("store.archive.gaps"), 0);
 }
 
-/// Regression: the status was green, as the newest file could be read, but no restore worked.
+/// The newest file can still be read, but no restore works without the snapshot.
 #[test]
 fn a_snapshot_in_cold_storage_is_followed_by_a_new_one() {
     // Enough for a merge.
@@ -458,7 +456,7 @@ fn a_snapshot_in_cold_storage_is_followed_by_a_new_one() {
     store.start_node();
     wait("the gap", || store.status("store.archive.gaps") == 1).unwrap();
     wait("a snapshot", || store.quire(&["verify", "--archive", "--http-addr", &store.http()]).0).unwrap();
-    // Regression: as the cold snapshot was due to expire, no files were merged any more.
+    // Files are still merged, although the cold snapshot is due to expire.
     let copy = store.dir.path().join("copy");
     wait("a merged file", || {
         store.control("/save", &json!({ "bucket": "bucket", "directory": copy }));
@@ -468,7 +466,7 @@ fn a_snapshot_in_cold_storage_is_followed_by_a_new_one() {
     assert_rows(&store.restore(), 62);
 }
 
-/// Regression: each commit of over 1 MiB took two requests of its own, one after the other.
+/// Commits of over 1 MiB are batched too, and need no requests of their own.
 #[test]
 fn large_commits_share_an_upload() {
     let mut store = S3::start(&json!({}));
@@ -504,8 +502,7 @@ fn large_commits_share_an_upload() {
 
 const CONTENT: &str = "SELECT count(*) || hex(max(substr(x, -8))) FROM t";
 
-/// Regression: a second large commit, or a drop, made the uploader wait for the upload before it. Meanwhile it wrote no
-/// manifest, so its lease ran out.
+/// The manifest renews the lease, so neither a second large commit nor a drop may make it wait for an earlier upload.
 #[test]
 fn the_manifest_stays_current_behind_a_slow_upload() {
     let mut store = S3::start(&json!({}));
@@ -544,7 +541,7 @@ fn the_manifest_stays_current_behind_a_slow_upload() {
     assert_rows(&store.restore(), 30);
 }
 
-/// Regression: only commits that the uploader had read counted as missing.
+/// Commits count as missing even if the uploader hasn't read them yet.
 #[test]
 fn an_archive_is_behind_while_the_uploader_waits_for_the_store() {
     let mut store = S3::start(&json!({}));
@@ -563,7 +560,7 @@ fn an_archive_is_behind_while_the_uploader_waits_for_the_store() {
     assert_rows(&store.restore(), 1);
 }
 
-/// Regression: its queue or its next large transaction stopped the uploads of all databases.
+/// This holds even if that database has a long queue or a large transaction.
 #[test]
 fn a_database_whose_uploads_fail_does_not_stop_the_others() {
     let mut store = S3::start(&json!({}));
@@ -596,7 +593,7 @@ fn a_database_whose_uploads_fail_does_not_stop_the_others() {
     assert_eq!(store.status("store.archive.gaps"), 0);
 }
 
-/// Regression: after a restart, no database was archived until that one could be read.
+/// After a restart, the others are archived while that database's files can't be read.
 #[test]
 fn a_database_whose_reads_fail_does_not_stop_the_others() {
     let mut store = S3::start(&json!({}));
@@ -624,7 +621,7 @@ fn a_database_whose_reads_fail_does_not_stop_the_others() {
     assert_eq!(store.status("store.archive.gaps"), 0);
 }
 
-/// Regression: the store seemed to work until the node's first restart.
+/// The fault must show before the node first needs a range request, at a restart.
 #[test]
 fn a_store_without_ranges_is_reported_at_once() {
     let mut store = S3::start(&json!({ "whole": 1 }));
@@ -707,7 +704,7 @@ fn an_archive_is_encrypted_with_a_key_of_kms() {
     assert!(!done && printed.contains("written without a customer's key"), "{printed}");
 }
 
-/// Regression: with a checksum, as for Object Lock, no multipart upload could be completed.
+/// Multipart uploads must complete with a checksum too, as Object Lock requires one.
 #[test]
 fn an_archive_is_encrypted_with_a_customers_key() {
     let (key, other) = ("A".repeat(43) + "=", "B".repeat(42) + "A=");
@@ -719,7 +716,7 @@ fn an_archive_is_encrypted_with_a_customers_key() {
         (CUSTOMER_KEY, None, "needs 32 bytes"),
         (CUSTOMER_KEY, Some(&key[4..]), "needs 32 bytes"),
         (CUSTOMER_KEY, Some(&other), "is the key that the archive was written with"),
-        // Regression: the error had the key.
+        // The store's error must not reveal the customer's key.
         ("AWS_SECRET_ACCESS_KEY", Some("wrong"), "SignatureDoesNotMatch"),
     ] {
         let mut restore = store.with_key(&programs().quire, "secret");
@@ -908,7 +905,7 @@ fn aws_variables_are_honored_and_missing_ones_reported() {
     assert!(!done && printed.contains("scheme is not allowed"), "{printed}");
 }
 
-/// Regression: every node downloaded the manifest every two seconds, and the leader listed an empty archive as often.
+/// Followers don't download an unchanged manifest, and the leader doesn't keep listing an empty archive.
 #[test]
 fn an_idle_cluster_downloads_nothing() {
     let store = S3::start(&json!({}));

@@ -337,7 +337,7 @@ fn the_pragma_and_the_uri_parameter_override_the_setting() {
     test.wait("new connections to be pipelined", || mode(&open("")) == "on");
     assert_eq!([mode(&plain), mode(&open("&pipeline=off")), mode(&open("&mode=ro"))], ["off"; 3]);
 
-    // Regression: a connection kept reporting the setting that it was opened with.
+    // An open connection reports the current setting, even inside a transaction.
     let by_setting = open("");
     run(&by_setting, &format!("BEGIN IMMEDIATE; {APPEND}")).unwrap();
     quire_tests::admin::quire_json(&[&config[..], &["off"]].concat());

@@ -9,7 +9,7 @@ use quire_tests::feed::Lines;
 use serde_json::{Value, json};
 use std::process::Command;
 
-/// Regression: the removal timed out in the joint configuration, and no write succeeded until the dead node was back.
+/// With one of three voters down, removing a live one would time out in the joint configuration and block all writes.
 #[test]
 fn a_removal_that_leaves_no_quorum_is_refused() {
     let mut test = TestCluster::start(3, &[]);
@@ -31,8 +31,7 @@ fn a_removal_that_leaves_no_quorum_is_refused() {
     assert_eq!(test.node(leader).voters().unwrap(), [leader]);
 }
 
-/// Regression: the membership flipped between the member and its clone every few seconds. Without a leader, the clone
-/// was elected.
+/// The clone must not take the member's place, whether or not the cluster has a leader.
 #[test]
 fn a_clone_of_a_running_member_stops() {
     let mut test = TestCluster::start(2, &[]);
@@ -88,7 +87,7 @@ fn a_clone_of_a_lone_node_runs_independently() {
     write(&clone, "main", 2);
 }
 
-/// Regression: the node's readers got a progress line every ten seconds, as if there were no writes.
+/// Readers get an error, because progress lines would suggest that there are no writes.
 #[test]
 fn a_node_without_a_leader_ends_its_feeds() {
     let mut test = TestCluster::start(2, &[QUICK_ELECTIONS, "--changes main"]);
@@ -128,7 +127,7 @@ fn dead_members_are_removed_until_three_voters_remain() {
     assert_eq!(test.node(1).voters().unwrap(), [1, 2, 3]);
 }
 
-/// Regression: both removals passed their check against the same four voters.
+/// With one of four voters down, either removal is safe alone, so exactly one must succeed.
 #[test]
 fn concurrent_removals_cannot_break_the_quorum() {
     let mut test = TestCluster::start(4, &[]);

@@ -43,7 +43,7 @@ fn a_cluster_is_recovered_from_one_survivor() {
     let why = quire_fails(&["recover", "--data-dir", &dir, "--node-id", "1", YES]);
     assert!(why.contains("belongs to node 3, not to node 1"), "{why}");
 
-    // Regression: root's new files locked the node's user out. Later, root was refused even a dry run.
+    // Root can do a dry run and a recovery in another user's directory, and all files still belong to that user afterwards.
     if nix::unistd::geteuid().is_root() {
         let script = r#"cp -a "$1" "$1.copy"; chown -R 65534 "$1.copy"
             "$0" recover --data-dir "$1.copy" --dry-run

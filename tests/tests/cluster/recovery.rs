@@ -56,9 +56,8 @@ fn prepare() -> (TestCluster, Connection) {
     (test, writer)
 }
 
-/// Regression: the node had begun a checkpoint up to an entry that its log didn't yet mark as committed. The leader had
-/// purged that entry and offered a snapshot, but installing it required a readable database. The node deadlocked, and
-/// with one more node down there was no quorum.
+/// The node begins a checkpoint up to an entry that its log doesn't yet mark as committed, and the leader then purges that
+/// entry. The node must install the snapshot although its database isn't readable.
 #[test]
 fn a_node_killed_in_a_checkpoint_catches_up_by_snapshot() {
     let (mut test, writer) = prepare();
@@ -85,7 +84,6 @@ fn a_node_killed_in_a_checkpoint_catches_up_by_snapshot() {
     test.assert_identical(NAME, QUERIES);
 }
 
-/// Regression: the verification waited for its whole timeout, and then failed as the node "lags behind".
 #[test]
 fn a_verification_is_repeated_if_a_snapshot_has_skipped_its_entry() {
     let (mut test, writer) = prepare();
@@ -105,8 +103,8 @@ fn a_verification_is_repeated_if_a_snapshot_has_skipped_its_entry() {
     assert!(report.identical, "{report:?}");
 }
 
-/// Regression: the node was killed when the staged file was its only record of a received state. At the restart it
-/// replayed an older entry, and then considered the database incomplete. Apps couldn't open it until the next write.
+/// The node is killed while the staged file is its only record of the received state. At the restart it replays an older
+/// entry, which must not make the database count as incomplete.
 #[test]
 fn a_node_killed_in_a_snapshot_install_is_readable_without_a_write() {
     let (mut test, writer) = prepare();

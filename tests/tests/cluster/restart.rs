@@ -63,7 +63,6 @@ fn restarted_nodes_lose_nothing_when_killed_under_load() {
     step("in checkpoints", || killed_in_checkpoints(&mut fixture));
 }
 
-/// Regression: each restart logged warnings on all nodes, which buried real ones.
 #[test]
 fn a_clean_restart_logs_no_warning() {
     let mut test = TestCluster::start(3, &[]);
@@ -79,8 +78,8 @@ fn a_clean_restart_logs_no_warning() {
     assert!(warnings.is_empty(), "{warnings:#?}");
 }
 
-/// Regression: a killed leader was restarted at once and re-elected. The other nodes kept using their connections to
-/// its old process, so their apps couldn't write until those timed out.
+/// The killed leader restarts at once and can be re-elected. The other nodes must not wait for their connections to its old
+/// process to time out.
 #[test]
 fn apps_of_other_nodes_write_once_a_killed_leader_is_back() {
     let mut test = TestCluster::start(3, &[]);

@@ -92,7 +92,7 @@ fn routine_operations_raise_no_alert() {
     }
 }
 
-/// Regression: `--log warn` enabled openraft's warnings, ten a second for each member that was down.
+/// openraft warns ten times a second for each member that is down.
 #[test]
 fn a_higher_log_level_enables_no_warnings_of_openraft() {
     let mut test = TestCluster::start(2, &["--log warn"]);

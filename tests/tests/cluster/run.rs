@@ -263,7 +263,7 @@ fn signals_and_exit_codes_are_forwarded() {
     assert!(!machine.data().join("db/quire.sock").exists(), "the node was stopped gracefully");
 }
 
-/// Regression: SIGWINCH, which stops Apache's images, was dropped; others suspended or killed the command.
+/// Apps rely on these signals: SIGWINCH, for example, stops Apache's images.
 #[test]
 fn job_control_and_real_time_signals_are_forwarded_without_a_terminal() {
     let machine = Machine::new();
@@ -279,8 +279,8 @@ fn job_control_and_real_time_signals_are_forwarded_without_a_terminal() {
     }
 }
 
-/// Regression: a command that found the node of a killed command took it for a service, and never replaced it; or it
-/// started a node while that one still held the directory, and ended its own app.
+/// The node of a killed command is not a service, so another command replaces it. That command waits until the old node has
+/// released the directory, and keeps its own app running.
 #[test]
 fn commands_outlive_a_killed_command_that_started_their_node() {
     let machine = Machine::new();
@@ -517,7 +517,6 @@ fn an_interrupted_import_is_completed_or_undone() {
     node.end();
 }
 
-/// Regression: the error advised going back to the file from before the import.
 #[test]
 fn the_same_command_restores_the_database_after_a_lost_disk() {
     if !Program::Python.is_available() {

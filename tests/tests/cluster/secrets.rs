@@ -42,7 +42,7 @@ fn invite(test: &TestCluster) -> String {
     String::from_utf8(invited.stdout).unwrap().trim().to_owned()
 }
 
-/// Regression: the printed command started a node that served all databases to anyone.
+/// A node that joins without `--auth` serves all databases to anyone.
 #[test]
 fn an_invitation_has_the_flag_for_the_users() {
     let test = start_with_users();
@@ -58,7 +58,7 @@ fn an_invitation_has_the_flag_for_the_users() {
     assert!(list.env("QUIRE_PASSWORD", "a").output().unwrap().status.success());
 }
 
-/// Regression: a user with only `status` could read the cluster key in `/debug/vars`.
+/// An invitation contains the cluster key, and the permission `status` is enough to read the flags in `/debug/vars`.
 #[test]
 fn invitations_and_passwords_in_flags_are_not_shown() {
     let mut test = TestCluster::start(1, &[]);
@@ -151,7 +151,7 @@ fn a_rotation_revokes_the_old_key_while_clients_write() {
     assert!(rows >= Some(acknowledged), "{rows:?} of {acknowledged}");
 }
 
-/// Regression: a node whose rotated key was deleted, or cut to the size of an unrotated one, used `--cluster-key`.
+/// If the rotated key is deleted, or cut to the size of an unrotated one, the node must not fall back to `--cluster-key`.
 #[test]
 fn a_node_that_lost_its_rotated_key_refuses_the_revoked_one() {
     let mut test = TestCluster::start(1, &[]);
@@ -207,7 +207,7 @@ fn a_rotation_needs_all_members_and_locks_removed_ones_out() {
     write(&test, "main", 1);
 }
 
-/// Regression: after an upgrade, a node with a rotated key didn't start unless it could record the key's generation.
+/// After an upgrade, a node can have a rotated key but no record of its generation yet.
 #[test]
 fn a_node_starts_without_space_to_record_its_key_generation() {
     let mut test = TestCluster::start(1, &[]);

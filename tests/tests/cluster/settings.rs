@@ -21,7 +21,7 @@ fn wait_setting(test: &TestCluster, key: &str, value: Option<&str>) {
     test.wait(&format!("{key} to be {value:?}"), || running().all(|node| has(&node)));
 }
 
-/// Regression: uploads stopped when a node without `--archive` led, and every check stayed green.
+/// Uploads continue when a node without `--archive` leads.
 #[test]
 fn members_without_flags_continue_the_archive() {
     let site = Site::new();
@@ -85,7 +85,7 @@ fn a_flag_takes_effect_when_it_changes_and_is_reported_when_it_disagrees() {
     }
 }
 
-/// Regression: a changed flag had no effect, and nothing said why.
+/// Without that file, the node can't tell that a flag has changed. The flag then has no effect, and the warning says why.
 #[test]
 fn an_unreadable_flags_file_is_reported_and_replaced() {
     const KEY: &str = "max-transaction-mib";

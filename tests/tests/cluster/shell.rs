@@ -56,7 +56,7 @@ fn addresses(test: &TestCluster) -> (&str, &str) {
     (&test.node(leader).http, &test.node(followers[0]).http)
 }
 
-/// Regression: the shell took the word for a host or a database, ran nothing, and exited 0.
+/// The word could also be a host or a database, and the shell must not exit with 0 without having run it.
 #[test]
 fn a_statement_of_one_word_runs_or_is_refused() {
     let test = TestCluster::start(1, &[]);
@@ -158,7 +158,7 @@ fn transactions_span_statements_on_a_follower() {
     let ran = shell(address, &[], "COMMIT;\nROLLBACK; SELECT 'skipped';\nSELECT count(*) FROM x;");
     assert_eq!((ran.status, &*ran.out), (1, "1\n"), "{ran:?}");
     assert!(ran.error.contains("the rest of the line is skipped"), "{ran:?}");
-    // Regression: the DELETE was committed, and the words after BEGIN and ROLLBACK were ignored.
+    // A savepoint outside a transaction, or extra words after BEGIN or ROLLBACK, are errors, and the DELETE isn't committed.
     for (script, why) in [
         ("SAVEPOINT s;\nDELETE FROM x;\nROLLBACK TO s;", "savepoints only work inside a transaction"),
         ("BEGIN\nINSERT INTO x VALUES(4);\nDELETE FROM x;\nCOMMIT;", "syntax error"),

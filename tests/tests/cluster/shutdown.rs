@@ -113,7 +113,7 @@ fn a_transaction_that_has_read_waits_for_its_node_to_restart() {
     writer.join().unwrap().unwrap();
 }
 
-/// Regression: the shutdown waited for the first transaction, which waited for the refused second one.
+/// The shutdown waits for the first transaction, which waits for the second one, so the second must be admitted.
 #[test]
 fn an_open_transaction_may_write_another_database_first() {
     let mut test = start();
@@ -127,7 +127,7 @@ fn an_open_transaction_may_write_another_database_first() {
     assert!(test.wait_exit(node).success());
 }
 
-/// Regression: a transaction that was predicted to write waited for the node before its first read.
+/// This holds even in a transaction that is predicted to write.
 #[test]
 fn a_read_does_not_wait_for_a_node_that_is_down() {
     let mut test = start();
@@ -148,7 +148,6 @@ fn a_read_does_not_wait_for_a_node_that_is_down() {
     assert!(!HAS_WAITED.load(Relaxed));
 }
 
-/// Regression: the node exited as soon as the response had begun.
 #[test]
 fn a_streamed_response_is_completed() {
     const BYTES: usize = 24 << 20;

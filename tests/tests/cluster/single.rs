@@ -116,7 +116,6 @@ fn never_writes_on_two_nodes(python: &[&str]) {
     assert_eq!(stock(&database, overtaken).unwrap(), "0", "a node wrote after the next one had begun");
 }
 
-/// Regression: when a standby's node was stopped gracefully, the command exited with "can't run here".
 #[test]
 fn a_standby_survives_a_restart_of_its_node() {
     if !have_app() {
@@ -138,7 +137,7 @@ fn a_standby_survives_a_restart_of_its_node() {
     active(&fixture, &all, Some(1));
 }
 
-/// Regression: the claim expired before the command had learned of it, and the command took that loss for a refusal.
+/// The claim expires before the command learns of it, and the command must not take that loss for a refusal.
 #[test]
 fn a_standby_survives_a_stall_of_its_node_during_a_takeover() {
     if !have_app() {
@@ -166,8 +165,8 @@ fn a_standby_survives_a_stall_of_its_node_during_a_takeover() {
     assert_eq!(active(&fixture, &all[..2], Some(1)), 1);
 }
 
-/// Regression: an app that was killed inside COMMIT was restarted under the same claim. It read the database before
-/// that transaction was applied, and continued from stale state.
+/// An app can be killed inside COMMIT. A new claim keeps its next start from reading the database before that transaction is
+/// applied.
 #[test]
 fn each_start_of_an_app_has_a_claim_of_its_own() {
     let fixture = Fixture::start(&[]);
@@ -192,7 +191,6 @@ fn healthy_app(node: &LocalNode, runs_on: u64) -> Value {
     app.unwrap()
 }
 
-/// Regression: with `--restart` the app was retried on the same machine forever; without it, the command exited.
 #[test]
 fn a_crash_looping_app_fails_over_and_every_node_reports_it() {
     for arguments in [&["--restart"][..], &[]] {
@@ -221,8 +219,7 @@ fn a_crash_looping_app_fails_over_and_every_node_reports_it() {
     }
 }
 
-/// Regression: the app saw every client as 127.0.0.1. The standby forwards the address, authenticated by a key from its
-/// node.
+/// The standby forwards the address, authenticated by a key from its node.
 #[test]
 fn the_app_learns_the_address_of_a_standbys_client() {
     let test = TestCluster::start(3, &[]);

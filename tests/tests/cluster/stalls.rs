@@ -75,7 +75,6 @@ fn wait_recovered(test: &TestCluster, node: u64, disk: &Disk) {
     test.assert_identical("main", &["SELECT * FROM t"]);
 }
 
-/// Regression: the node stayed leader, no HTTP write succeeded on any node, and all health checks passed.
 #[test]
 fn a_leader_with_a_frozen_file_system_hands_over() {
     let (test, [disk]) = start(3, [1]);
@@ -86,7 +85,7 @@ fn a_leader_with_a_frozen_file_system_hands_over() {
     wait_recovered(&test, 1, &disk);
 }
 
-/// Regression: the follower's apps kept taking the lease, and held it until their commits timed out.
+/// Its apps would take the lease and hold it until their commits time out.
 #[test]
 fn a_follower_with_hanging_syncs_admits_no_writers() {
     if !Program::Cli.is_available() {
@@ -104,7 +103,7 @@ fn a_follower_with_hanging_syncs_admits_no_writers() {
     wait_recovered(&test, 2, &disk);
 }
 
-/// Regression: the follower kept renewing its claim, so the app stayed where it couldn't write.
+/// The app can't write there, so the follower must give up its claim.
 #[test]
 fn an_app_leaves_a_stalled_follower_once_it_has_a_standby() {
     let (test, [disk]) = start(3, [2]);
@@ -119,7 +118,7 @@ fn an_app_leaves_a_stalled_follower_once_it_has_a_standby() {
 
     let (began, second) = (Instant::now(), run_app(&test, 3));
     test.wait("the failover", || starts(&second) == 1);
-    // Regression: when all disks recovered, the app was killed unless its node was among the first to notice.
+    // The handover is delayed, so that the app survives if all disks recover and its node is among the last to notice.
     assert!(began.elapsed() >= Duration::from_secs(3));
     test.wait("the cause", || first.stderr_text().contains("its node's disk is stalled"));
     wait_recovered(&test, 2, &disk);
@@ -127,7 +126,7 @@ fn an_app_leaves_a_stalled_follower_once_it_has_a_standby() {
     test.wait("the app to return", || starts(&first) == 2);
 }
 
-/// Regression: the stall ended with each sync, so the app stayed, and the status was healthy now and then.
+/// The stall must not end each time that a slow sync completes.
 #[test]
 fn an_app_leaves_a_follower_whose_every_sync_stalls() {
     let (test, [disk]) = start(3, [2]);
@@ -144,7 +143,7 @@ fn an_app_leaves_a_follower_whose_every_sync_stalls() {
     wait_recovered(&test, 2, &disk);
 }
 
-/// Regression: the node gave up the claim and got it back, which restarted the app every second.
+/// A frozen standby can't take the claim, so giving it up would only restart the app on the same node.
 #[test]
 fn an_app_stays_on_a_stalled_node_if_its_standby_is_frozen() {
     let (test, [disk]) = start(3, [2]);
@@ -164,7 +163,7 @@ fn an_app_stays_on_a_stalled_node_if_its_standby_is_frozen() {
     wait_recovered(&test, 2, &disk);
 }
 
-/// Regression: the leader resigned, no other voter could save a vote, and the app lost its claim.
+/// The leader must not resign: no other voter can save a vote, and without a leader the app loses its claim.
 #[test]
 fn an_app_stays_while_all_disks_are_stalled() {
     // With this timeout, a leader resigns after 9 s.
@@ -187,7 +186,7 @@ fn an_app_stays_while_all_disks_are_stalled() {
     assert_eq!((starts(&active), starts(&standby)), (1, 0), "{}", active.stderr_text());
 }
 
-/// Regression: the leader handed over to the healthy node, which nobody could elect, and the app lost its claim.
+/// One node is healthy, but no other voter can save a vote for it. The app keeps its claim only while there is a leader.
 #[test]
 fn a_stalled_leader_stays_if_no_successor_could_be_elected() {
     let (test, disks) = start(3, [1, 2]);
@@ -208,7 +207,6 @@ fn a_stalled_leader_stays_if_no_successor_could_be_elected() {
     wait_recovered(&test, 1, &disks[0]);
 }
 
-/// Regression: the error blamed "other requests".
 #[test]
 fn a_lone_node_reports_its_stalled_disk() {
     let (test, [disk]) = start(1, [1]);
@@ -220,7 +218,7 @@ fn a_lone_node_reports_its_stalled_disk() {
     wait_recovered(&test, 1, &disk);
 }
 
-/// Regression: the log couldn't open its next segment, and the node exited.
+/// The node needs a descriptor to open the next segment of its log.
 #[test]
 fn an_app_that_leaks_connections_leaves_descriptors_for_the_node() {
     let test = TestCluster::start(1, &["--log-segment-mib 1"]);
@@ -238,7 +236,7 @@ fn an_app_that_leaks_connections_leaves_descriptors_for_the_node() {
     assert_eq!(get(&node.http, "/readyz").status, 200);
 }
 
-/// Regression: the app paused at each checkpoint, and the status said nothing.
+/// An app on a slow disk pauses at each checkpoint. The status advises moving the app first, and then the leadership.
 #[test]
 fn a_slow_leader_is_named_and_the_advice_takes_its_writers_away() {
     let (test, [disk]) = start(3, [1]);

@@ -99,7 +99,7 @@ impl Reader {
     }
 }
 
-/// Regression: `POST /snapshot` tried once, so any scrub, other checkpoint or short read made it fail.
+/// A scrub, another checkpoint or a short read can block the checkpoint briefly, so `POST /snapshot` retries.
 #[test]
 fn a_checkpoint_on_request_waits_for_a_read_to_end() {
     let test = TestCluster::start(1, &["--log info,quire_node::db::database::checkpoint=debug"]);
@@ -134,7 +134,7 @@ fn a_checkpoint_on_request_waits_for_a_read_to_end() {
     waited.unwrap();
 }
 
-/// Regression: `POST /snapshot` purged the entries that a member needed after its transfer, so it needed another one.
+/// The member needs those entries after its transfer, or it has to fetch another snapshot.
 #[test]
 fn a_purge_on_request_keeps_the_entries_after_a_snapshot_in_transit() {
     // On a busy machine, the transfer may end before the pause, or time out during it.
@@ -165,8 +165,7 @@ fn a_purge_on_request_keeps_the_entries_after_a_snapshot_in_transit() {
     spared.unwrap();
 }
 
-/// Regression: the new member found no address for the leader in the snapshot, and waited up to a minute for a newer
-/// one.
+/// The snapshot has no address for that leader, and the new member must not wait for a newer one.
 #[test]
 fn a_snapshot_is_fetched_from_a_leader_that_joined_after_it() {
     let mut test = TestCluster::start(1, &[]);
@@ -184,8 +183,8 @@ fn a_snapshot_is_fetched_from_a_leader_that_joined_after_it() {
     test.assert_identical(NAME, QUERIES);
 }
 
-/// Regression: the file waited for a verification that was requested before the database was registered, and so never
-/// started.
+/// After the restart, the file waits for a verification. That must start even if it is requested before the database is
+/// registered.
 #[test]
 fn a_new_member_that_dies_in_its_first_checkpoint_serves_the_database() {
     let mut test = TestCluster::start(1, &["--election-timeout-ms 2500"]);
@@ -437,8 +436,8 @@ fn a_repair_completes_under_load() {
     test.assert_identical(NAME, QUERIES);
 }
 
-/// Each of these transactions is larger than what a checkpoint may have left to copy while a writer waits, and the next
-/// one starts immediately. Regression: the WAL grew without bound.
+/// Each of these transactions is larger than what a checkpoint may have left to copy while a writer waits, and the next one
+/// starts immediately.
 #[test]
 fn back_to_back_large_transactions_keep_the_wal_bounded() {
     const TXNS: usize = 30;

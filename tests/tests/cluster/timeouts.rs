@@ -52,7 +52,7 @@ fn a_busy_timeout_is_as_long_as_in_plain_sqlite() {
     holder.sql("COMMIT").unwrap();
 }
 
-/// Regression: a lease expired after a while once another writer waited, so long migrations were lost.
+/// A running app keeps its lease while other writers wait, as a long migration requires.
 #[test]
 fn a_long_transaction_commits_however_long_others_wait() {
     if !Program::Cli.is_available() {
@@ -115,7 +115,7 @@ fn a_stopped_app_loses_its_lease() {
     fixture.check();
 }
 
-/// Frameworks open a connection for each request. Regression: all requests failed while a node was upgraded.
+/// Frameworks open a connection for each request, and those requests must not fail while a node is upgraded.
 #[test]
 fn apps_that_open_a_database_while_its_node_restarts_wait_for_it() {
     if !have_app() {
@@ -222,7 +222,6 @@ fn a_node_reports_its_transaction_that_is_overdue() {
     test.wait("the report to end", || blocked().is_null());
 }
 
-/// Regression: the verdict said that writes work.
 #[test]
 fn the_verdict_names_a_node_that_cannot_write_a_database() {
     if !have_app() {
@@ -242,7 +241,7 @@ fn the_verdict_names_a_node_that_cannot_write_a_database() {
     test.wait("writes to be available", || verdict()["writes"] == "available");
 }
 
-/// Regression: the restarted node knew nothing of the transaction, so the verdict said that writes work.
+/// The transaction still blocks writes, although the restarted node has no record of it.
 #[test]
 fn the_verdict_names_a_transaction_that_has_outlasted_a_restart_of_its_node() {
     if !have_app() {

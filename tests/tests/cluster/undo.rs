@@ -146,7 +146,7 @@ fn a_deletion_is_undone_and_later_changes_are_kept() {
     assert!(all.lines().next().unwrap().contains("\"schema\":\"created\""), "{all}");
 }
 
-/// Regression: the undo of a single table broke its full-text index, and after a later change nothing could be undone.
+/// The full-text index and the counter must match the table after the undo, even if they have been changed since.
 #[test]
 fn trigger_effects_are_undone_with_and_without_a_table_filter() {
     let undoing = Undoing::start();
@@ -236,7 +236,7 @@ fn changes_since_a_point_in_time_can_be_undone() {
     }
 }
 
-/// Regression: the later row was overwritten, and the response reported that none was kept.
+/// `ON CONFLICT REPLACE` must not overwrite a later row, and `IGNORE` must not hide the conflict.
 #[test]
 fn undo_does_not_obey_a_tables_conflict_clauses() {
     let undoing = Undoing::start();
@@ -261,7 +261,7 @@ fn undo_does_not_obey_a_tables_conflict_clauses() {
     }
 }
 
-/// Regression: a new user with the id of a deleted one got the deleted user's notes.
+/// A new user with the id of a deleted one must not get the deleted user's notes.
 #[test]
 fn undo_does_not_attach_rows_to_a_reused_parent_key() {
     let undoing = Undoing::start();
@@ -291,7 +291,7 @@ fn undo_does_not_attach_rows_to_a_reused_parent_key() {
     assert_eq!(undoing.undo(&format!("from={}&to={deleted}", deleted - 1)), Ok(vec!["notes: 1 0".into()]));
 }
 
-/// Regression: searches found nothing after the revert, and a deletion failed with "malformed".
+/// The full-text index matches the reverted table. A revert that would break an index or a foreign key is refused.
 #[test]
 fn a_reverted_table_keeps_its_indexes_and_references_intact() {
     let undoing = Undoing::start();
@@ -319,11 +319,11 @@ fn a_reverted_table_keeps_its_indexes_and_references_intact() {
     assert_eq!(undoing.read("SELECT rowid FROM search('tea')"), json!([[1]]));
     undoing.write(&["INSERT INTO search(search, rank) VALUES ('integrity-check', 1)", "DELETE FROM posts"]);
     assert!(revert("mail").body.contains("maintain the virtual table copies"));
-    // Regression: an existing orphan masked the new one.
+    // An existing orphan must not mask the new one.
     assert!(revert("tags").body.contains("rows of tagged would violate a foreign key (1)"));
 }
 
-/// Regression: the update arrived as deletions and insertions, and its undo revived a row that was deleted later.
+/// A large update must not be taken for deletions and insertions, whose undo would revive a row that is deleted later.
 #[test]
 fn the_undo_of_a_large_update_revives_no_row() {
     let undoing = Undoing::start();
@@ -338,7 +338,7 @@ fn the_undo_of_a_large_update_revives_no_row() {
     assert_eq!(undoing.read("SELECT count(*), max(version) FROM files"), json!([[399, 1]]));
 }
 
-/// Regression: the variable made the backup the output, and the command overwrote it.
+/// With `--archive`, the file is the output of a restore. `QUIRE_ARCHIVE` alone must not make the command overwrite it.
 #[test]
 fn the_environment_does_not_turn_a_backup_into_the_output() {
     let undoing = Undoing::start();
@@ -361,7 +361,7 @@ fn the_environment_does_not_turn_a_backup_into_the_output() {
     assert!(post(undoing.address(), "/db/query?db=loaded", r#"["SELECT a FROM saved"]"#).is_done());
 }
 
-/// Regression: the undo of one client's `DELETE` silently removed other clients' rows.
+/// Undoing one client's `DELETE` also removes the rows that other clients have written in the same commit.
 #[test]
 fn a_commit_of_several_requests_needs_a_confirmation() {
     let undoing = Undoing::start();
@@ -411,7 +411,7 @@ fn the_user_version_is_restored_with_the_schema_that_it_describes() {
     assert_eq!(header(), json!([[2, 0]]));
 }
 
-/// Regression: `--table a,b` undid the tables a and b instead of the table "a,b".
+/// `--table a,b` means the table "a,b" if there is one, and otherwise the tables a and b.
 #[test]
 fn a_table_name_may_have_a_comma() {
     let undoing = Undoing::start();

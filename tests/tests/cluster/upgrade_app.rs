@@ -20,7 +20,7 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// Regression: under a leader of 0.3.0, the upgraded commands exited.
+/// The upgraded commands must keep running under a leader of the released version.
 #[test]
 fn the_standbys_are_upgraded_first() {
     let Some(released) = previous() else { return };

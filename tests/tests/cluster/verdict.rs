@@ -74,8 +74,8 @@ impl Machines {
     }
 }
 
-/// Regression: this healthy cluster was reported as down, with the advice to run `quire recover`. `quire verify`
-/// compared one node with itself, and called a node that was down "NOT identical".
+/// A healthy cluster is reported as healthy on every node, and the loss of one node brings no advice to recover. `quire
+/// verify` covers the other nodes too, and is incomplete while one is down.
 #[test]
 fn the_verdict_follows_the_quorum() {
     let Some(mut machines) = Machines::start(|_| ()) else { return };
@@ -116,7 +116,7 @@ fn led_by_a(flags: &[&str]) -> Option<Machines> {
     Some(machines)
 }
 
-/// Regression: heartbeats passed and entries didn't, and the followers said that writes work.
+/// Heartbeats pass these links but entries don't, and a follower must not say that writes work.
 #[test]
 fn the_verdict_notices_that_nothing_commits() {
     // With this timeout, the leader doesn't resign during the test.
@@ -139,7 +139,7 @@ fn the_verdict_notices_that_nothing_commits() {
     });
 }
 
-/// Regression: the instant without a leader was reported as an outage.
+/// The cluster has no leader for an instant during the transfer.
 #[test]
 fn a_leadership_transfer_is_no_outage() {
     let test = TestCluster::start(3, &["--leader manual"]);
@@ -157,7 +157,7 @@ fn a_leadership_transfer_is_no_outage() {
     }
 }
 
-/// Regression: this cluster was said to tolerate a failure, although it can't elect another leader.
+/// This cluster can't elect another leader, so it tolerates no failure.
 #[test]
 fn the_verdict_notices_followers_that_are_cut_from_each_other() {
     let Some(machines) = led_by_a(&[]) else { return };
@@ -248,7 +248,7 @@ fn the_status_keeps_the_keys_of_the_previous_release() {
     assert!(lost.is_empty() && released_keys.len() > 80, "{lost:?} of {released_keys:?}");
 }
 
-/// Regression: a node without `--auth` served the cluster's data to anyone, and nothing said so.
+/// A node without `--auth` serves the cluster's data to anyone.
 #[test]
 fn a_member_without_users_is_reported_and_a_rejected_user_is_told_why() {
     let mut test = TestCluster::prepare(2, &[]);
@@ -273,7 +273,7 @@ fn a_member_without_users_is_reported_and_a_rejected_user_is_told_why() {
     }
 }
 
-/// Regression: the node was said not to respond, with `CaUsedAsEndEntity` as the only clue.
+/// The TLS error, `CaUsedAsEndEntity`, doesn't tell the user what to do.
 #[test]
 fn a_certificate_that_is_marked_as_a_ca_gets_its_remedy() {
     let mut test = TestCluster::prepare(1, &[]);

@@ -60,7 +60,6 @@ fn a_busy_wal_shrinks_beside_pipelined_connections() {
     shrinks_after_a_long_read(&TestCluster::start_pipelined(1, &FLAGS));
 }
 
-/// Regression: the space of a node's last pipelined commit stayed allocated while other nodes wrote.
 #[test]
 fn a_wal_shrinks_after_a_pipelined_commit_while_another_node_writes() {
     let test = TestCluster::start_pipelined(2, &FLAGS);
@@ -99,7 +98,7 @@ fn an_idle_wal_shrinks_and_leaves_no_old_commit_to_recover() {
     test.assert_identical("app", &["SELECT n FROM t, large"]);
 }
 
-/// Regression: a forgotten cursor filled the disk, and the status said nothing.
+/// A forgotten cursor can fill the disk.
 #[test]
 fn the_status_names_a_long_read_that_holds_the_wal_or_the_log() {
     let test = TestCluster::start(2, &FLAGS);
@@ -137,7 +136,7 @@ fn the_status_names_a_long_read_that_holds_the_wal_or_the_log() {
     test.wait("the advice to end", || !status().1.contains("a long read"));
 }
 
-/// Regression: any reader was blamed for a WAL that one large commit had made long.
+/// One large commit can make the WAL long without any reader holding it back.
 #[test]
 fn a_reader_of_the_newest_state_is_not_blamed_for_a_long_wal() {
     let test = TestCluster::start(1, &FLAGS);

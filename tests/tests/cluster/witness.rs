@@ -330,7 +330,7 @@ fn a_node_at_a_new_address_does_not_take_over() {
     pair.rejoin(1);
 }
 
-/// Regression: a rolling restart stopped the only voter.
+/// A rolling restart stops the next node once this one is ready, and that must not be the only voter.
 #[test]
 fn a_returned_node_is_ready_only_with_its_vote() {
     let mut pair = Pair::start(&[CALM]);
@@ -439,7 +439,7 @@ fn a_replacement_needs_a_removal_only_under_another_name() {
     pair.write(4);
 }
 
-/// Regression: the survivor never registered the new pair, and so couldn't take over.
+/// The survivor must register the new pair itself, because it needs that registration to take over.
 #[test]
 fn the_survivor_outlives_a_returned_peer_that_cannot_use_the_store() {
     let mut pair = Pair::start(&[CALM]);
@@ -454,7 +454,7 @@ fn the_survivor_outlives_a_returned_peer_that_cannot_use_the_store() {
     pair.write(1);
 }
 
-/// Regression: once it had led, the survivor couldn't take over from it.
+/// If the replacement became the leader, the survivor couldn't take over from it.
 #[test]
 fn a_replacement_on_another_bucket_gets_no_vote() {
     let (mut pair, other) = (Pair::start(&[CALM]), Store::server(None).unwrap());
@@ -492,7 +492,7 @@ fn a_former_winner_stops_after_a_restore_and_can_be_kept() {
     old.wait_archived(2);
 }
 
-/// Regression: both nodes led alone, and acknowledged commits.
+/// Two nodes must never both lead alone and acknowledge commits.
 #[test]
 fn an_old_copy_of_a_sole_voter_stops_after_its_peer_has_taken_over() {
     let mut pair = Pair::after_takeover();
@@ -574,7 +574,7 @@ fn the_witness_moves_with_the_archive() {
     pair.write(2);
 }
 
-/// Regression: the switch needed a response from the peer.
+/// The switch to the new archive needs no response from the peer.
 #[test]
 fn a_survivor_rotates_the_key_and_a_peer_that_lacks_it_reports_that() {
     let (first, second) = ("age+s3://bucket/first", "age+s3://bucket/second");

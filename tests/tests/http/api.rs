@@ -389,8 +389,8 @@ pub(super) fn console_pages(fixture: &Fixture) {
     assert_eq!(session["nodes"].as_array().map(Vec::len), Some(fixture.all().count()), "{session}");
 }
 
-/// Regression: the console split statements at line ends, so `DELETE FROM orders` emptied the table before its
-/// `WHERE` was seen, and the lines of a text value ran as SQL.
+/// A line end doesn't end a statement: a `DELETE` keeps the `WHERE` on its next line, and the lines of a text value don't
+/// run as SQL.
 pub(super) fn statements_end_where_sqlite_ends_them(fixture: &Fixture) {
     let sql = "CREATE TABLE console(id INTEGER PRIMARY KEY, note TEXT);
         INSERT INTO console VALUES (9007199254740993, 'to do:

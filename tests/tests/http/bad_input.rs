@@ -43,7 +43,7 @@ fn cross_site_writes_are_refused() {
     assert_eq!(fixture.count("SELECT count(*) FROM sqlite_schema WHERE name='pages'"), 1);
 }
 
-/// Regression: browser apps could not use a node, as it allowed no origin but the console's.
+/// Browser apps need them to use a node from another origin than the console's.
 #[test]
 fn allowed_origins_get_cors_headers() {
     let server = Server::start(&["--http-allow-origin", "https://app.example,http://localhost:5173"]);

@@ -129,7 +129,7 @@ pub(super) fn unbalanced_transaction_statements(fixture: &Fixture) {
     assert_eq!(fixture.rows("SELECT count(*), max(id) FROM edge"), json!([[6, 12]]));
 }
 
-/// Regression: BEGIN alone was refused, and the statements before the ROLLBACK were committed.
+/// A request can contain a whole transaction, from BEGIN to its end. Nothing that it rolls back is committed.
 pub(super) fn complete_transactions(fixture: &Fixture) {
     let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE acct(id INTEGER PRIMARY KEY, v INT CHECK (v >= 0))"]"#);
@@ -268,8 +268,7 @@ pub(super) fn no_access_to_other_files(fixture: &Fixture) {
     }
 }
 
-/// Regression: a write whose result exceeded the limit returned an error but was committed, so a retry duplicated its
-/// rows.
+/// A write whose result exceeds the limit returns an error and commits nothing, so a retry doesn't duplicate its rows.
 pub(super) fn oversized_responses(fixture: &Fixture) {
     ok(&fixture.leader, "/db/execute", r#"["CREATE TABLE large(x)"]"#);
     let insert = "INSERT INTO large VALUES(1),(2) RETURNING hex(zeroblob(10000000))";
@@ -326,7 +325,7 @@ fn slow_readers() {
     });
 }
 
-/// Regression: a write waited for a long one, ahead of it or in the same batch, regardless of its own timeout.
+/// A write's own timeout applies while it waits for a long one, whether that is ahead of it or in the same batch.
 pub(super) fn times_out_behind_others(fixture: &Fixture) {
     ok(&fixture.leader, "/db/execute", r#"["CREATE TABLE queue(x)"]"#);
     let endless = json!([format!("INSERT INTO queue {ENDLESS} SELECT max(n) FROM c")]);

@@ -187,7 +187,7 @@ fn rollbacks_affect_only_their_own_request() {
     let value: Value = serde_json::from_str(&ok(at, "/db/execute", keys)).unwrap();
     assert_eq!(value["results"][3], json!({ "error": "FOREIGN KEY constraint failed" }));
     assert_eq!(value["results"][5], json!({ "last_insert_id": 1, "rows_affected": 1 }));
-    // Regression: the rows were returned without an error, although their commit had failed.
+    // If the commit of a statement with RETURNING fails, the result is the error and has no rows.
     let returning = r#"["PRAGMA foreign_keys=ON","INSERT INTO q VALUES(2) RETURNING p"]"#;
     let value: Value = serde_json::from_str(&ok(at, "/db/execute", returning)).unwrap();
     assert_eq!(value["results"][1], json!({ "error": "FOREIGN KEY constraint failed" }));

@@ -307,7 +307,8 @@ fn routine_tasks_work_as_printed() {
     guides.assert_all_followed();
 }
 
-/// Regression: the loop ended before the app was back, and never if 0.3.0 had skipped a file or was left as a standby.
+/// The guide's loop ends only once the app runs or is ready on that machine. It must also end if the release has skipped a
+/// file, or still runs on a standby.
 #[test]
 fn an_upgrade_works_as_printed() {
     let Some(released) = previous() else { return };
@@ -343,8 +344,8 @@ fn an_upgrade_works_as_printed() {
     third.run("cd /data/pictures; until ls tea milk node1 node2 node3; do sleep 0.1; done");
 }
 
-/// The machine that tries a version is the active one, which is the harder case. Regression: each step for a broken
-/// version succeeded, and left the app down on all machines.
+/// The machine that tries a version is the active one, which is the harder case. The steps must fail for a broken version,
+/// while another machine serves the old one.
 #[test]
 fn a_deploy_in_place_works_as_printed() {
     let Some(site) = Site::new() else { return };

@@ -36,7 +36,7 @@ fn restart(test: &mut TestCluster, machine: &mut Machine, cut: &Recording) {
     assert_eq!(faults.status, 200, "{faults:?}\n{}", test.cluster.logs(20));
 }
 
-/// Regression: the side file's name was durable before its content, and the node never started again.
+/// The side file's content must be durable before its name.
 #[test]
 fn a_node_starts_after_a_cut_at_each_step_of_create_and_drop() {
     let (mut test, mut machine, http) = start();
@@ -57,7 +57,7 @@ fn a_node_starts_after_a_cut_at_each_step_of_create_and_drop() {
     }
 }
 
-/// Regression: the rename that sets a file aside was a raw system call, which the recorder missed.
+/// The recorder must see the rename that sets the file aside, so that rename can't be a raw system call.
 #[test]
 fn a_foreign_file_survives_a_cut_at_each_step_of_create() {
     const FOREIGN: &[u8] = b"not a file of this cluster";

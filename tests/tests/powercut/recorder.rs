@@ -173,7 +173,7 @@ fn acknowledged_writes_survive_an_armed_cut() {
     }
 }
 
-/// Regression: a cut between the node's `fallocate` and its write left a time that wasn't recorded.
+/// A cut can fall between the node's `fallocate` and its write, so the recorder must account for the new time.
 #[test]
 fn reserving_space_changes_only_the_time() {
     let script = "import ctypes\nfd, size = os.open('a', os.O_RDWR), ctypes.c_long(4096)\n\

@@ -260,7 +260,7 @@ fn random_scripts_keep_the_rows_that_sqlite3_keeps() {
     }
 }
 
-/// Regressions, most of which random scripts found.
+/// Corner cases of the grammar and the output.
 #[test]
 fn a_script_writes_nothing_that_relies_on_a_failed_statement() {
     let pair = Pair::start();
@@ -313,7 +313,8 @@ fn a_script_writes_nothing_that_relies_on_a_failed_statement() {
     }
 }
 
-/// Regression: `sqlite3`, or some builds of it, run these, so the DELETE removed rows that it keeps.
+/// `sqlite3`, or some builds of it, can run these scripts. After an error here, the DELETE would remove rows that `sqlite3`
+/// keeps.
 #[test]
 fn a_script_stops_writing_after_an_error_that_sqlite3_may_not_have() {
     let pair = Pair::start();
@@ -356,7 +357,6 @@ fn a_script_continues_where_it_can_do_what_sqlite3_does() {
     }
 }
 
-/// Regression: these were refused.
 #[test]
 fn a_script_without_errors_runs_to_its_end() {
     let pair = Pair::start();
@@ -385,7 +385,7 @@ fn a_script_without_errors_runs_to_its_end() {
     assert_eq!(pair.compare(&[query.into()], Input::Pipe).shell.stdout, b"0\n");
 }
 
-/// Regression: SQLite's own recipe for changing a table stopped at its last pragma.
+/// SQLite's own recipe for changing a table ends with `PRAGMA foreign_keys = ON`.
 #[test]
 fn foreign_keys_can_be_turned_on_for_the_session() {
     let script = "CREATE TABLE extra(id REFERENCES t ON DELETE CASCADE); INSERT INTO extra SELECT id FROM t;
@@ -396,7 +396,7 @@ fn foreign_keys_can_be_turned_on_for_the_session() {
     assert_eq!((shell.status.code(), &*shell.stdout), (Some(0), &b"1\n0\n"[..]), "{shell:?}");
 }
 
-/// Regression: the transaction committed, and the only copy of the rows ended with it.
+/// The temporary table has the only copy of the rows, and the script still needs it after the commit.
 #[test]
 fn rows_that_are_moved_into_a_temporary_table_are_not_lost_at_the_commit() {
     const MOVE: &str = "BEGIN; CREATE TEMP TABLE temp AS SELECT * FROM t; DELETE FROM t; COMMIT;\n";
@@ -465,7 +465,6 @@ fn a_later_use_of_a_lost_table_is_found_in_any_input() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("not run"), "{output:?}");
 }
 
-/// Regression: all were refused.
 #[test]
 fn dump_and_backup_write_the_files_that_they_are_given() {
     let pair = Pair::start();
@@ -484,7 +483,7 @@ fn dump_and_backup_write_the_files_that_they_are_given() {
     }
 }
 
-/// Regression: any script whose last transaction was rolled back counted as a failed dump.
+/// Only the comment "-- due to errors" after the last ROLLBACK marks a failed dump.
 #[test]
 fn a_loaded_script_may_roll_back_unless_it_is_a_failed_dump() {
     let pair = Pair::start();
@@ -498,7 +497,7 @@ fn a_loaded_script_may_roll_back_unless_it_is_a_failed_dump() {
     }
 }
 
-/// Regression: only `quire backup` refused that.
+/// The shell's `.backup` refuses that, as `quire backup` does.
 #[test]
 fn an_empty_default_database_replaces_no_backup() {
     let pair = Pair::start();
@@ -511,7 +510,6 @@ fn an_empty_default_database_replaces_no_backup() {
     assert_eq!(stock(&pair.plain, ".tables").unwrap().trim(), "kept");
 }
 
-/// Regression: it ended the shell, with status 0.
 #[test]
 fn quit_ends_only_the_file_that_is_read() {
     let pair = Pair::start();

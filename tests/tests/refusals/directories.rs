@@ -179,8 +179,8 @@ fn the_modes_of_a_kubernetes_volume_are_accepted() {
     assert_refused("a world-readable key", &dir, 1, &key, &["0444"]);
 }
 
-/// The group is often the user's primary group. Regression: it also got access to the log, the vote and the manifest,
-/// and a directory that the node had just created was refused.
+/// The group is often the user's primary group, and must get no access to the log, the vote or the manifest. The node
+/// accepts both a directory that it has just created and an existing one.
 #[test]
 fn a_socket_group_gets_the_databases_and_nothing_else() {
     let temp = tempfile::tempdir().unwrap();

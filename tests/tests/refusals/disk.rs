@@ -174,7 +174,7 @@ fn nodes_stop_while_a_vote_waits_for_disk_space() {
     }
 }
 
-/// Regression: the transaction committed, its node couldn't publish it, and the database was fenced.
+/// The refusal must come before the commit, because a commit that the node can't publish fences the database.
 #[test]
 fn a_pipelined_transaction_that_does_not_fit_is_refused() {
     let mut test = TestCluster::prepare(1, &[]);
@@ -246,7 +246,8 @@ fn a_full_database_disk_is_reported() {
     host.sql("INSERT INTO t VALUES (3)").unwrap();
     assert_eq!(host.sql("SELECT a FROM t").unwrap(), ["1", "3"]);
 
-    // Regression: `POST /snapshot` blamed a reader. This reader only keeps the pages in the WAL until the disk is full.
+    // `POST /snapshot` must blame the full disk, not a reader. This reader only keeps the pages in the WAL until the disk is
+    // full.
     let reader = test.open(1, "app");
     reader.execute_batch("BEGIN; SELECT count(*) FROM t").unwrap();
     host.sql("INSERT INTO t VALUES (randomblob(900000))").unwrap();
@@ -304,7 +305,6 @@ fn a_transfer_waits_for_disk_space() {
     test.assert_identical("app", &["SELECT id, hex(b) FROM t"]);
 }
 
-/// Regression: the app stayed where its writes failed, beside a ready standby.
 #[test]
 fn a_node_with_a_full_disk_hands_its_app_over() {
     let mut test = TestCluster::prepare(3, &["--log-segment-mib 1 --checkpoint-mib 1"]);
@@ -327,7 +327,7 @@ fn a_node_with_a_full_disk_hands_its_app_over() {
     test.wait("the handover", || app()["node"] == "3");
 }
 
-/// Regression: the app was stopped for a standby that couldn't start it either, so its reads failed too.
+/// A standby with a full disk can't start the app, which can at least read where it is.
 #[test]
 fn an_app_stays_on_a_full_disk_until_its_standby_has_room() {
     let mut test = TestCluster::prepare(3, &["--log-segment-mib 1 --checkpoint-mib 1"]);

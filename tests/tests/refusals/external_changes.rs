@@ -291,8 +291,7 @@ fn is_replaced(path: &Path, old: &File) -> bool {
     path.metadata().is_ok_and(|new| new.ino() != old.metadata().unwrap().ino())
 }
 
-/// Regression: after the file was replaced, a second connection of the node truncated the wal-index under the node's
-/// own mapping.
+/// After the file is replaced, no second connection of the node may truncate the wal-index under the node's own mapping.
 #[test]
 fn a_replaced_database_file_does_not_crash_the_node() {
     let test = TestCluster::start(1, &[]);
@@ -325,8 +324,7 @@ fn a_replaced_database_file_does_not_crash_the_node() {
     assert!(test.cluster.nodes[0].is_responding());
 }
 
-/// Regression: `: > t.db`, `rm t.db` and `rm t.db-wal` were never detected. On the leader, they made HTTP writes fail
-/// on all nodes.
+/// The leader must detect `: > t.db`, `rm t.db` and `rm t.db-wal`, because HTTP writes on all nodes depend on its files.
 #[test]
 fn writes_resume_after_the_leaders_files_are_emptied_or_removed() {
     let test = TestCluster::start(3, &[]);
@@ -349,8 +347,8 @@ fn writes_resume_after_the_leaders_files_are_emptied_or_removed() {
     }
 }
 
-/// Regression: a commit right after the WAL was truncated restored its length, so the lost frames read as zeros. The next
-/// write to such a page replicated the zeros to all nodes.
+/// A commit right after the truncation restores the WAL's length, and the lost frames then read as zeros. Those zeros must
+/// not be replicated.
 #[test]
 fn a_truncated_wal_is_detected_although_commits_extend_it_again() {
     // The lost frames must be the only copy of their pages.
@@ -388,7 +386,7 @@ fn a_truncated_wal_is_detected_although_commits_extend_it_again() {
     }
 }
 
-/// Regression: the next commit of another node extended the truncated WAL again, and the reader got zeros from the hole.
+/// The next commit of another node can extend the truncated WAL again, which leaves a hole.
 #[test]
 fn a_reader_gets_no_zeros_from_a_truncated_wal() {
     let test = TestCluster::start(3, &[NO_IDLE_CHECKPOINTS]);
@@ -411,8 +409,8 @@ fn a_reader_gets_no_zeros_from_a_truncated_wal() {
     assert_ne!(read.ok(), Some(false));
 }
 
-/// Regression: the WAL was truncated after a transaction had spilled pages into it. The commit read them back as zeros,
-/// and replicated those to all nodes.
+/// The WAL is truncated after the transaction has spilled pages into it. They read back as zeros, which must not be
+/// replicated.
 #[test]
 fn a_transaction_whose_spilled_pages_were_truncated_is_refused() {
     let test = TestCluster::start(3, &[]);
@@ -451,8 +449,8 @@ fn insert_without_checksums(key: u32) -> String {
     )
 }
 
-/// Regression: after a crash, stock SQLite copied the frames before those over the checkpointed file, and the node
-/// adopted the result. The node also took such frames for a truncation, and refused the next commit.
+/// After a crash, stock SQLite recovers only the frames before those without checksums, and must not copy them over the
+/// checkpointed file. The node must not take such frames for a truncation either.
 #[test]
 fn commits_without_frame_checksums_survive_a_crash_and_a_stock_reader() {
     const COUNT: &str = "SELECT count(*) FROM t";
@@ -508,7 +506,7 @@ fn an_interrupted_repair_of_frame_checksums_is_completed() {
     test.assert_identical("app", &["SELECT * FROM t"]);
 }
 
-/// Regression: a stopped node whose database file was removed did not start at all.
+/// The node starts even if a database's file is missing or a directory, or its side file is invalid.
 #[test]
 fn a_corrupt_database_does_not_prevent_startup() {
     let mut test = TestCluster::start(3, &[]);
@@ -540,8 +538,7 @@ fn a_corrupt_database_does_not_prevent_startup() {
     wait_intact(&test, node, "worst", "[2,200000,1]");
 }
 
-/// Regression: the journal of a killed stock writer kept the replica from ever opening, although it was reported as
-/// repaired.
+/// A stock writer that is killed while the node is stopped leaves the journal behind.
 #[test]
 fn a_hot_journal_does_not_keep_a_database_closed() {
     if !Program::Python.is_available() {
@@ -571,7 +568,6 @@ fn a_hot_journal_does_not_keep_a_database_closed() {
     test.assert_identical("app", &[ROWS]);
 }
 
-/// Regression: a change with a restored mtime was served until the next scrub.
 #[test]
 fn a_change_with_a_preserved_mtime_is_detected_at_startup() {
     let mut test = TestCluster::start(3, &[]);
@@ -675,7 +671,7 @@ pub(crate) fn quire(test: &TestCluster, args: &[&str]) -> (bool, String) {
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
 
-/// If all replicas are corrupt, a backup is the remedy. Regression: the restore was refused because of the corruption.
+/// If all replicas are corrupt, a backup is the remedy, so the corruption must not block the restore.
 #[test]
 fn a_backup_restores_a_database_that_is_corrupt_on_all_nodes() {
     for nodes in [1, 3] {

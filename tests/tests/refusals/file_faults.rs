@@ -33,7 +33,7 @@ fn wait_fenced(test: &TestCluster, node: u64, name: &str, is_fenced: bool) {
     });
 }
 
-/// Regression: the node exited with "can't apply", and again at every start.
+/// The node keeps running, and can restart, although it can't apply the entry.
 #[test]
 fn a_database_that_can_not_be_created_is_fenced_and_catches_up() {
     const FILES: [(&str, &str); 4] =
@@ -64,7 +64,7 @@ fn a_database_that_can_not_be_created_is_fenced_and_catches_up() {
     test.assert_identical("b", &["SELECT count(*) FROM t"]);
 }
 
-/// Regression: `quire run` guarded the path of a database that the node was just creating, which then never opened.
+/// `quire run` can guard the path of a database just as the node creates it, and the database must still open.
 #[test]
 fn a_guard_that_comes_too_late_is_removed() {
     let mut test = TestCluster::start(1, &[]);

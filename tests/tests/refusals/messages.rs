@@ -17,7 +17,6 @@ fn output_of(args: &[&str]) -> String {
     printed
 }
 
-/// Regression: the command read all of it, and aborted.
 #[test]
 fn an_endless_password_is_refused() {
     let zeros = std::fs::File::open("/dev/zero").unwrap();
@@ -29,7 +28,6 @@ fn an_endless_password_is_refused() {
     assert_eq!((output.status.code(), &*output.stdout), (Some(1), &b""[..]));
 }
 
-/// Regression: the command panicked.
 #[test]
 fn a_closed_pipe_ends_service_install_quietly() {
     let (dir, (reader, writer)) = (tempfile::tempdir().unwrap(), std::io::pipe().unwrap());
@@ -114,7 +112,8 @@ fn a_node_that_cannot_start_names_the_flag() {
     }
 }
 
-/// Regression: a node that had started alone silently ignored --join, so three machines ran three healthy clusters.
+/// A node that has started alone exits if --join names another cluster, so that machines don't run separate clusters
+/// unnoticed.
 #[test]
 fn joining_is_not_silently_ignored_by_a_node_with_its_own_cluster() {
     let other = TestCluster::start(1, &[]);
@@ -135,8 +134,7 @@ fn joining_is_not_silently_ignored_by_a_node_with_its_own_cluster() {
     );
 }
 
-/// Regression: a node whose first join was interrupted, and that was restarted without --join, started an empty cluster
-/// with the key and the id of the existing one.
+/// Restarted without --join, the node must not start an empty cluster with the key and the id of the existing one.
 #[test]
 fn a_node_whose_join_was_interrupted_starts_no_cluster() {
     let mut test = TestCluster::start(2, &[]);
@@ -164,8 +162,7 @@ fn a_node_whose_join_was_interrupted_starts_no_cluster() {
     assert!(printed().contains("hasn't joined yet"), "{}", printed());
 }
 
-/// Python doesn't show SQLite's error log. Regression: nine of thirteen invalid opens reported only "unable to open
-/// database file".
+/// Python doesn't show SQLite's error log, and reports most invalid opens only as "unable to open database file".
 #[test]
 fn quire_error_explains_failures_when_the_driver_hides_the_log() {
     if !Program::Python.is_available() {
@@ -225,7 +222,6 @@ assert why() == "", why()
     assert!(log.lines().all(|line| line.contains("Z quire[") && line.contains("]: ")), "{log}");
 }
 
-/// Regression: a user without access to a node's databases got only `lstat(…)`, or no message.
 #[test]
 fn missing_permission_for_the_directory_is_reported() {
     if !nix::unistd::geteuid().is_root() {

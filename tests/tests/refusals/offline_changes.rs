@@ -99,7 +99,7 @@ pub(crate) fn kept(test: &TestCluster, node: u64) -> Vec<PathBuf> {
     files.filter(|file| is_kept(file.to_str().unwrap())).collect()
 }
 
-/// Regression: one SELECT by plain `sqlite3` after a crash made the only replica unusable: "restore a backup".
+/// The replica stays usable without a repair, even if it is the only one.
 #[test]
 fn a_stock_select_after_a_crash_changes_nothing() {
     if !Program::Cli.is_available() {
@@ -119,7 +119,7 @@ fn a_stock_select_after_a_crash_changes_nothing() {
     }
 }
 
-/// Regression: a stock program's commits between two starts were refused, undone, or silently discarded.
+/// A stock program may commit between two starts of the node.
 #[test]
 fn offline_commits_are_adopted() {
     if !Program::Cli.is_available() {
@@ -151,8 +151,7 @@ fn offline_commits_are_adopted() {
     }
 }
 
-/// A program that exits without closing the database leaves its commits in the WAL. Regression: the next start
-/// discarded them.
+/// A program that exits without closing the database leaves its commits in the WAL.
 #[test]
 fn commits_that_a_killed_program_leaves_in_the_wal_are_kept() {
     if !Program::Cli.is_available() {

@@ -103,8 +103,8 @@ pub(crate) fn adopt(test: &TestCluster, node: u64, file: &Path) {
     assert!(output.status.success(), "{output:?}\n{}", test.cluster.logs(30));
 }
 
-/// Regression: the last commits set a value and reset it, so their page matched the file. The node concluded that the
-/// file had all commits, and undid the others on all nodes.
+/// The last commits set a value and reset it, so their page matches the file. The node must not conclude that the file has
+/// all commits.
 #[test]
 fn an_offline_change_does_not_undo_later_commits() {
     if !Program::Cli.is_available() {
@@ -139,7 +139,7 @@ fn an_offline_change_does_not_undo_later_commits() {
     assert!(metrics().contains("quire_db_kept_files{db=\"app\"} 0\n"));
 }
 
-/// Regression: the scrub had detected the corrupt page, but the next start treated it as an offline change.
+/// Once the scrub has detected a corrupt page, the next start must not treat it as an offline change.
 #[test]
 fn detected_corruption_is_not_committed_after_a_restart() {
     if !Program::Cli.is_available() {
@@ -178,7 +178,7 @@ fn shut_down(test: &mut TestCluster, node: u64, shutdown: Shutdown) {
     }
 }
 
-/// Regression: a new ctime counted as a write, and so did the new mtime of a copy.
+/// Neither a new ctime nor the new mtime of a copy counts as a write.
 #[test]
 fn corruption_is_not_committed_after_chown_or_a_copy_of_the_directory() {
     if !Program::Cli.is_available() {
@@ -321,8 +321,7 @@ fn restart_without_scrub(test: &mut TestCluster, node: u64) {
     test.wait("the database to be served", || is_served(test, node));
 }
 
-/// Regression: the change stayed in the WAL, and the node treated it as its own. One replica diverged, and the next
-/// write built on it.
+/// The open connection keeps the change in the WAL, where the node must not treat it as its own.
 #[test]
 fn a_migration_while_an_app_has_the_database_open_is_kept_aside() {
     if !Program::Cli.is_available() {
@@ -349,7 +348,7 @@ fn a_migration_while_an_app_has_the_database_open_is_kept_aside() {
     }
 }
 
-/// Regression: the node assumed that the reader had outlived it, and that the truncated WAL was complete.
+/// The reader opens the database after the reboot. It hasn't outlived the node, so it is no proof that the WAL is complete.
 #[test]
 fn a_stock_reader_after_a_power_cut_does_not_validate_the_wal() {
     let (mut test, node) = bank_without_idle_checkpoints(3);
@@ -379,7 +378,7 @@ fn a_stock_reader_after_a_power_cut_does_not_validate_the_wal() {
     assert_eq!(test.node(node).database_status("app")["repairs"]["fences"], 0);
 }
 
-/// Regression: during an unfinished checkpoint the file's state wasn't recorded, and the node served whatever it found.
+/// The node must validate the file even though a checkpoint has changed only part of it.
 #[test]
 fn a_backup_that_is_copied_over_an_unfinished_checkpoint_is_not_served() {
     if !Program::Cli.is_available() {
@@ -415,7 +414,7 @@ fn a_backup_that_is_copied_over_an_unfinished_checkpoint_is_not_served() {
     }
 }
 
-/// Regression: the checkpoint at the stop stamped the file as valid, so the next start didn't read it.
+/// The checkpoint at the stop must not stamp the file as valid, because the next start would then not read it.
 #[test]
 fn a_backup_that_is_copied_over_the_file_just_before_a_stop_is_not_served() {
     if !Program::Cli.is_available() {
@@ -435,7 +434,8 @@ fn a_backup_that_is_copied_over_the_file_just_before_a_stop_is_not_served() {
     assert_everywhere(&test, node, COUNT, "1");
 }
 
-/// Regression: the file was compared with the node's last checkpoint, as the records of later commits were lost.
+/// The power cut loses the records of the commits since the node's last checkpoint, so the file legitimately differs from
+/// that checkpoint.
 #[test]
 fn a_stock_checkpoint_after_a_power_cut_does_not_fence() {
     if !Program::Cli.is_available() {
@@ -459,8 +459,8 @@ fn a_stock_checkpoint_after_a_power_cut_does_not_fence() {
     assert_eq!(test.node(node).database_status("app")["repairs"]["fences"], 0);
 }
 
-/// Regression: the fenced node checkpointed the foreign commit, and after a reboot couldn't distinguish the file from
-/// its own.
+/// The fenced node must not checkpoint the foreign commit, because after a reboot it couldn't distinguish the file from its
+/// own.
 #[test]
 fn a_foreign_commit_in_the_wal_is_not_forgotten_by_a_reboot() {
     if !Program::Cli.is_available() {
@@ -483,7 +483,7 @@ fn a_foreign_commit_in_the_wal_is_not_forgotten_by_a_reboot() {
     assert_everywhere(&test, node, "SELECT x FROM flag", "5");
 }
 
-/// Regression: the node kept the change aside, but then served the older state as if nothing had happened.
+/// The node keeps the change aside, and doesn't serve the older state in its place.
 #[test]
 fn a_migration_after_a_reboot_while_the_database_is_open_fences_a_lone_node() {
     if !Program::Cli.is_available() {
@@ -508,7 +508,8 @@ fn a_migration_after_a_reboot_while_the_database_is_open_fences_a_lone_node() {
     assert_everywhere(&test, node, "SELECT x FROM note", "by hand");
 }
 
-/// Regression: the file was compared with the hashes of the node's last checkpoint, which fenced the only replica.
+/// A stock checkpoint copies the node's own commits, so the file legitimately differs from the hashes of the node's last
+/// checkpoint.
 #[test]
 fn a_stock_checkpoint_with_an_app_attached_does_not_fence() {
     if !Program::Cli.is_available() {
@@ -526,8 +527,7 @@ fn a_stock_checkpoint_with_an_app_attached_does_not_fence() {
     assert_eq!(test.node(node).database_status("app")["repairs"]["fences"], 0);
 }
 
-/// Regression: a stock program's commit ended at the frame that was recorded for another commit, and was mistaken for
-/// it.
+/// A stock program's commit can end at the very frame that is recorded for the unpublished one.
 #[test]
 fn a_foreign_commit_is_not_mistaken_for_an_unpublished_one() {
     if !Program::Cli.is_available() {

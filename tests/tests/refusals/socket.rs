@@ -380,7 +380,7 @@ fn invalid_part_sequences_are_refused() {
     test.assert_identical("app", &["SELECT count(*) FROM t"]);
 }
 
-/// Regression: the pages that the part had omitted were subtracted from the number of the transaction's first page.
+/// The pages that the unfinished part has omitted must not shift the page numbers of the whole transaction.
 #[test]
 fn a_whole_transaction_with_the_id_of_an_unfinished_one_keeps_its_page_numbers() {
     let test = TestCluster::start(1, &[]);

@@ -121,7 +121,7 @@ mod tests {
         wait.poll(wal, TIMEOUT, Instant::now()).then_some(wait)
     }
 
-    /// Regression: writers resumed while a little remained to be copied, so the WAL never restarted.
+    /// The WAL can restart only once nothing remains to be copied.
     #[test]
     fn a_writer_waits_until_an_overlong_wal_is_fully_copied() {
         assert!(commit(wal(1, OVERLONG - 1, LIMIT)).is_none());
@@ -129,7 +129,7 @@ mod tests {
         assert!(!wait.poll(wal(1, OVERLONG, 0), TIMEOUT, Instant::now()));
     }
 
-    /// Regression: with a connection per request, a reader delayed every commit.
+    /// With a connection per request, one reader must not delay every commit.
     #[test]
     fn no_connection_waits_again_until_the_wal_has_grown_or_restarted() {
         let mut wait = commit(wal(2, OVERLONG, 1)).unwrap();

@@ -72,14 +72,14 @@ fn a_resumed_transaction_has_a_new_id() {
     assert!(has_committed && ids.len() == 2 && ids[0] != ids[1], "{ids:?}");
 }
 
-/// Regression: the second attempt replicated what a `cp` had put into the WAL, and corrupted all replicas.
+/// A `cp` can overwrite the WAL between two attempts, and its content must not be replicated.
 #[test]
 fn a_transaction_whose_frames_were_overwritten_is_not_sent_again() {
     let (has_committed, ids) = commit(true);
     assert_eq!((has_committed, ids.len()), (false, 1));
 }
 
-/// Regression: `cp` of an earlier WAL over the spilled pages of an open transaction committed the copy's pages.
+/// A `cp` of an earlier WAL over the spilled pages of an open transaction must not commit the copy's pages.
 #[test]
 fn a_transaction_whose_spilled_pages_were_overwritten_is_not_sent() {
     let dir = tempfile::tempdir().unwrap();

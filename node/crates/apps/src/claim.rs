@@ -304,7 +304,7 @@ impl ClaimTable {
 mod tests {
     use super::*;
 
-    /// Regression: a lone node waited for `EXPIRY` if another task had used the table first.
+    /// A lone node doesn't wait for `EXPIRY`, even if another task has used the table first.
     #[test]
     fn the_shortest_grace_period_counts() {
         let (mut table, now) = (ClaimTable::default(), Instant::now());
@@ -355,7 +355,7 @@ mod tests {
         assert_eq!(request(&mut table, 2, late), ClaimResponse::Held(9));
     }
 
-    /// Regression: a standby on which the app had failed to start won the next failover.
+    /// The ranks are listed from best to worst. A standby on which the app has failed to start comes last.
     #[test]
     fn a_node_yields_while_a_better_one_requests_the_claim() {
         let ready = |difference| StandbyRank { is_impaired: false, difference };

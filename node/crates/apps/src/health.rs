@@ -223,7 +223,7 @@ mod tests {
         assert_eq!(changes(&mut history, 6002..6100, UNAVAILABLE, false), expected);
     }
 
-    /// Regression: an app that hung within its first seconds was never restarted.
+    /// This holds even within the app's first seconds, while the start is still settling.
     #[test]
     fn silence_is_a_hang_once_a_start_has_passed_a_health_check() {
         let mut history = ProbeHistory::default();
@@ -236,7 +236,7 @@ mod tests {
         assert_eq!(changes(&mut history, 102..200, SILENCE, false), [(102, Tolerated), (130, Unresponsive)]);
     }
 
-    /// Regression: after a long migration, the requests that had waited got a sound app restarted.
+    /// Requests that queue up during a long migration can keep a working app from answering its health check.
     #[test]
     fn a_backlog_excuses_only_silence_and_only_after_a_start() {
         let restart_at = |first_pass, failure: HealthFailure, idle| {
@@ -255,7 +255,7 @@ mod tests {
         assert_eq!(restart_at(4, ERROR, 1), Some(34));
     }
 
-    /// Regression: an app whose health check hung was restarted only after 5 minutes, as it still answered long polls.
+    /// An app can still answer long polls while its health check hangs, and that must not delay its restart.
     #[test]
     fn slow_responses_are_no_backlog_once_the_app_has_kept_up() {
         let restart_after = |last_pass: u64| {

@@ -250,7 +250,8 @@ mod tests {
         record(old).resembles("a", new, &NameCheck { is_linked, default_name, ..NameCheck::default() }, false)
     }
 
-    /// Regression: after a warm start, or one under an earlier runner, a slow app's next release got the shortest timeout.
+    /// The duration sets the timeout of the next release, so neither a warm start nor an earlier runner, which reports no
+    /// duration, may lower it.
     #[test]
     fn only_a_new_release_shortens_the_duration_of_a_start() {
         let mut record = AppRecord::default();

@@ -160,7 +160,7 @@ mod tests {
         assert!(ends("1", "1"), "only the variables were deployed");
     }
 
-    /// Regression: a repeated deploy of the broken release ended the pin, and the status was healthy.
+    /// Deploying the broken release again doesn't end the pin.
     #[test]
     fn a_pin_lasts_while_what_has_failed_is_deployed() {
         let of_link = PinnedRelease { earlier: release("1", &[]), deployed: release("2", &[]) };

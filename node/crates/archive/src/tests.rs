@@ -159,7 +159,7 @@ impl Fixture {
 
     pub(super) async fn restored(&self, point: PointInTime) -> Result<(u64, DbChecksum), String> {
         let dir = tempfile::tempdir().unwrap();
-        // Regression: a restore saved its progress through a file of this name.
+        // A restore must leave a user's file with a similar name alone.
         let neighbor = dir.path().join("a.db.new");
         std::fs::write(&neighbor, "the user's").unwrap();
         let done =
@@ -200,7 +200,7 @@ impl Fixture {
     }
 }
 
-/// Regression: the second restore found the header that the first had changed, and called the archive corrupt.
+/// The first attempt has already changed the header, which the second must not take for corruption.
 #[tokio::test]
 async fn a_restore_that_fails_at_its_rename_can_be_repeated() {
     let (mut fixture, dir) = (Fixture::new(), tempfile::tempdir().unwrap());

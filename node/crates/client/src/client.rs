@@ -513,7 +513,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Regression: `quire verify` ignored its `--timeout`, and gave up when an election took over 10 s.
+    /// `quire verify` keeps trying until its `--timeout`, so that it can outlast a long election.
     #[test]
     fn a_request_is_repeated_while_the_cluster_is_unavailable() {
         use std::io::{BufRead as _, BufReader, Write as _};

@@ -161,7 +161,7 @@ mod tests {
         assert_eq!(take(&mut Cursor::new(8), Decision::Accepted, 8, 5, Piece::Complete), Effect::Nothing);
     }
 
-    /// Regression: parts from before an upgrade were discarded, which left a gap in the archive.
+    /// Parts from before an upgrade have no decision, but the archive needs them to stay free of gaps.
     #[test]
     fn parts_without_a_decision_are_collected_if_they_fit() {
         let effect = |parts: &[(u64, u32)]| {

@@ -529,7 +529,7 @@ mod tests {
         assert_eq!(t.holder(), None);
     }
 
-    /// Regression: after the node stalled beyond a writer's deadline, the writer got BUSY although the lease was free.
+    /// The node can stall beyond a writer's deadline, which is no reason for BUSY while the lease is free.
     #[test]
     fn a_free_lease_is_granted_however_late_the_table_is_polled() {
         let (mut t, now) = table();
@@ -692,7 +692,7 @@ mod tests {
         assert_eq!(t.holder_to_probe(now + silence), None);
     }
 
-    /// Regression: a lease whose release was lost stayed for good, if no writer happened to wait at the time of a probe.
+    /// The release of a lease can be lost, so the holder is probed even if no writer is waiting at that moment.
     #[test]
     fn a_holder_is_probed_after_a_short_attempt_has_failed() {
         let (mut t, now) = table();

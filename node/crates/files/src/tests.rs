@@ -370,7 +370,7 @@ fn a_change_costs_what_has_changed() {
     );
 }
 
-/// Regression: each transaction of an import changed pages all over the indexes of hashes.
+/// In this order, each transaction of an import changes few pages of the hash indexes.
 #[test]
 fn small_chunks_are_written_in_the_order_of_their_hashes() {
     let mut pair = Pair::new();
@@ -426,7 +426,7 @@ fn all_hard_links_of_a_file_change() {
     pair.follow();
     assert_eq!(fs::read(pair.standby.path.join("b")).unwrap(), b"the second");
 
-    // Regression: a write was lost if its link was removed before the next flush.
+    // A write is stored even if its link is removed before the next flush.
     while pair.active[0].index.get(Path::new("b")).is_none_or(|it| it.fingerprint.changed.is_none()) {
         pair.flush();
     }
@@ -436,7 +436,6 @@ fn all_hard_links_of_a_file_change() {
     pair.check(&"the removal");
 }
 
-/// Regression: a standby filled the hole of a file that had grown.
 #[test]
 fn a_hole_takes_no_space_on_a_standby() {
     let mut pair = Pair::new();
@@ -488,7 +487,7 @@ fn only_what_is_ignored_or_quires_own_is_skipped() {
         [".quire-part", "pipe"].map(|name| pair.path(name))
     );
 
-    // Regression: an ignored file kept a deleted directory, which a failback then stored again.
+    // An ignored file doesn't keep a deleted directory on the standby, from where a failback would store it again.
     pair.follow();
     fs::write(pair.standby.path.join("d/y.ignored"), "kept").unwrap();
     fs::remove_dir_all(pair.path("d")).unwrap();
@@ -518,7 +517,6 @@ fn a_directory_that_the_app_replaces_is_stored_unless_it_is_a_placeholder() {
     assert!(pair.table.files("uploads").unwrap().contains_key(Path::new("b")));
 }
 
-/// Regression: the lock stayed on the old directory.
 #[test]
 fn another_app_cannot_take_a_directory_that_was_replaced() {
     let mut pair = Pair::new();
@@ -578,7 +576,7 @@ fn a_backup_is_an_archive_and_can_be_restored() {
     assert_eq!(restored.number("SELECT count(*) FROM chunks"), 5);
 }
 
-/// Regression: `--force` replaced a link, and left a WAL that then changed the extracted database.
+/// Even `--force` replaces no link. An old WAL is set aside so that it can't change the extracted database.
 #[test]
 fn an_extraction_replaces_no_link_and_keeps_no_wal() {
     let mut pair = Pair::new();
@@ -598,7 +596,6 @@ fn an_extraction_replaces_no_link_and_keeps_no_wal() {
     );
 }
 
-/// Regression: all users could read what a private directory had protected.
 #[test]
 fn an_extraction_keeps_the_files_of_a_private_directory_private() {
     let mut pair = Pair::new();
@@ -622,7 +619,7 @@ fn an_extraction_keeps_the_files_of_a_private_directory_private() {
     );
 }
 
-/// Regression: a single database lacked its WAL, and a name between the two ended the extraction of a directory.
+/// This holds for a single database and for a directory, even if another name sorts between the database and its WAL.
 #[test]
 fn a_database_is_extracted_with_its_wal() {
     let mut pair = Pair::new();

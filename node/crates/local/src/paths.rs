@@ -437,12 +437,12 @@ mod tests {
         let message = target(&blog).check_not_shared().unwrap_err().to_string();
         assert!(message.contains("--name blog,") && message.contains("--name db"), "{message}");
         assert!(target(&blog).reserve(false).is_err());
-        // Regression: the advice named a database of an app on another machine.
+        // The advice doesn't name an existing database, which may belong to an app on another machine.
         std::fs::write(directory.join("blog.db"), "").unwrap();
         let message = target(&blog).check_not_shared().unwrap_err().to_string();
         assert!(message.contains("--name NAME,"), "{message}");
         std::fs::remove_file(directory.join("blog.db")).unwrap();
-        // Regression: the advice named a database that a third app had.
+        // The advice doesn't name a database that a third app uses.
         let third = root.join("apps/third");
         symlink(directory.join("blog.db"), &third).unwrap();
         LinkTarget { name: "blog", ..target(&third) }.record();
@@ -460,7 +460,7 @@ mod tests {
         drop(target(&blog).reserve(false).unwrap());
     }
 
-    /// Regression: with `--data-dir .quire`, the app's own directory counted as another node's.
+    /// With `--data-dir .quire`, the app's own directory contains such a directory.
     #[test]
     fn a_directory_with_the_markers_name_is_no_marker() {
         let dir = tempfile::tempdir().unwrap();

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
     use tokio::time::sleep;
 
-    /// Regression: a held request failed if the app accepted it early, and then took long to start.
+    /// The app can accept a held request early and then take long to start.
     #[tokio::test(start_paused = true)]
     async fn a_held_request_gets_the_whole_time_of_a_start() {
         let (drain, seconds) = (ProxyDrain::default(), Duration::from_secs);

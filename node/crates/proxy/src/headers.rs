@@ -193,7 +193,7 @@ mod tests {
         }
     }
 
-    /// Regression: `Forwarded` hid the balancer's HTTPS from apps that prefer that header.
+    /// Some apps prefer `Forwarded`, so that header must carry the load balancer's scheme too.
     #[test]
     fn the_scheme_is_kept() {
         for line in ["X-Forwarded-Proto: https", "Forwarded: proto=https"] {

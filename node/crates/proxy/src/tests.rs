@@ -79,7 +79,6 @@ fn config(app: String, mode: ClientAddress) -> ProxyConfig {
     }
 }
 
-/// Regression: all got 503, although the old release served again.
 #[tokio::test]
 async fn after_a_failed_trial_waiting_clients_reach_the_old_release_but_probes_do_not() {
     let (old, _location) = forwarder(web().await, ClientAddress::None, AppLocation::Here).await;
@@ -99,7 +98,7 @@ async fn after_a_failed_trial_waiting_clients_reach_the_old_release_but_probes_d
     }
 }
 
-/// Regression: it listened for a moment at its start, and reset those clients. A load balancer can only retry a refusal.
+/// The port must not listen even for a moment at the start, as a load balancer can retry a refusal but not a reset.
 #[tokio::test]
 async fn a_closed_port_never_accepts_a_connection() {
     // Keeps the port from other tests.
@@ -218,7 +217,6 @@ async fn every_address_leads_to_the_app_while_it_moves() {
     assert_eq!(pending.await.unwrap(), "second GET ");
 }
 
-/// Regression: a waiting connection was closed when the app moved away from the node that it was forwarded to.
 #[tokio::test]
 async fn a_waiting_connection_follows_the_app() {
     let failing = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -261,7 +259,7 @@ async fn every_request_names_its_client() {
     }
 }
 
-/// Regression: each abandoned long poll kept two descriptors, until no client could connect.
+/// An abandoned long poll must free both of its descriptors.
 #[tokio::test]
 async fn the_app_is_disconnected_when_a_waiting_client_leaves() {
     let app = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -320,7 +318,7 @@ async fn websockets_and_other_protocols_pass() {
             .unwrap();
         assert!(read_head(&mut stream).await.unwrap().starts_with("HTTP/1.1 101 "));
         assert_eq!(finish(stream, "frames").await, "hi frames");
-        // Regression: the connection hung if the client hadn't waited for the 101.
+        // A client can send frames without waiting for the 101.
         let eager = round_trip(&address, "GET / HTTP/1.1\r\nUpgrade: websocket\r\n\r\nframes");
         assert!(timeout(Duration::from_secs(120), eager).await.unwrap().ends_with("hi frames"));
     }
@@ -374,7 +372,7 @@ async fn a_drain_closes_connections_between_requests() {
     }
 }
 
-/// Regression: one such client kept all requests waiting until `--stop-timeout`.
+/// A stream may never end, and all other requests are held during a drain.
 #[tokio::test]
 async fn a_drain_does_not_wait_for_streams() {
     for response in
@@ -416,8 +414,7 @@ async fn a_connection_to_a_lost_machine_ends_when_the_app_moves() {
     served.read_u8().await.unwrap();
     served.set_nodelay(true).unwrap();
     location.send_replace(AppLocation::Here);
-    // Regression: a download was cut while its rest was still arriving. A blocking task keeps the clock from advancing
-    // by itself.
+    // A download isn't cut while its rest is still arriving. A blocking task keeps the clock from advancing by itself.
     tokio::time::pause();
     let (running, ended) = std::sync::mpsc::channel::<()>();
     tokio::task::spawn_blocking(move || ended.recv());
@@ -431,7 +428,7 @@ async fn a_connection_to_a_lost_machine_ends_when_the_app_moves() {
     timeout(Duration::from_secs(120), client.read_u8()).await.unwrap().unwrap_err();
 }
 
-/// Regression: such connections delayed the exit of a stopped runner until `--stop-timeout`.
+/// An abandoned connection must not delay the exit of a stopped runner.
 #[tokio::test]
 async fn a_waiting_connection_ends_when_its_standby_leaves() {
     let proxy =
@@ -454,7 +451,7 @@ async fn begin(address: &str, app: &TcpListener, head: &str) -> (TcpStream, TcpS
     (client, served)
 }
 
-/// Regression: streams kept the app from exiting, and only `headers` waited for requests.
+/// An open stream can keep the app from exiting. The drain works the same in every `ClientAddress` mode.
 #[tokio::test]
 async fn a_drain_finishes_requests_and_then_closes_streams() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -620,7 +617,7 @@ fn ambiguous_requests_are_refused_only_where_they_are_rewritten() {
     }
 }
 
-/// Regression: each connection could keep 408 KiB, so a few thousand took gigabytes.
+/// One head can take 408 KiB, so a limit per connection doesn't bound the memory of thousands.
 #[tokio::test]
 async fn unfinished_heads_share_a_budget() {
     let head = |bytes| format!("GET / HTTP/1.1\r\nConnection: close\r\nCookie: {}", "a".repeat(bytes));

@@ -213,7 +213,6 @@ mod tests {
         assert_eq!((table.key, table.alias), (vec![0, 1], None));
     }
 
-    /// Regression: a space after `WITHOUT ROWID` stopped the database's feed, history and undo.
     #[test]
     fn what_follows_the_columns_does_not_matter() {
         for end in ["WITHOUT ROWID ", "WITHOUT/* ) */ROWID -- (", "WITHOUT ROWID\n,\tSTRICT /**/"] {

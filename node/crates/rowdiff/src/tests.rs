@@ -398,8 +398,7 @@ fn schemas_with_the_same_cookie_are_distinguished() {
     assert!(!one.has_schema_of(&Side::new(&other).unwrap()).unwrap());
 }
 
-/// Regression: beyond the memory limit, updates were delivered as deletions and insertions, and their undo revived
-/// deleted rows.
+/// An update must stay an update, as undoing a deletion and an insertion instead can revive a deleted row.
 #[test]
 fn rows_are_paired_beyond_the_memory_limit() {
     let directory = tempfile::tempdir().unwrap();

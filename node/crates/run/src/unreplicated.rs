@@ -479,7 +479,7 @@ mod tests {
         );
     }
 
-    /// Regression: uploads in a directory that each release links to were lost without a report.
+    /// Uploads are often in a shared directory that each release links to.
     #[test]
     fn directories_behind_a_releases_links_are_scanned() {
         let (_dir, mut scanner) =
@@ -497,7 +497,7 @@ mod tests {
         assert_eq!(scanner.found.files, [top.join("media/").display().to_string()]);
     }
 
-    /// Regression: a new mode or link made a file count as written, and so did another process's log.
+    /// A new link to a file doesn't count as a write, and neither does another process's log.
     #[test]
     fn files_that_the_app_has_not_written_are_not_listed() {
         let (_dir, mut scanner) = tree(&["old", "other.log"]);

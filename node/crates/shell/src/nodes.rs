@@ -298,7 +298,7 @@ mod tests {
         assert!(!was_not_sent(&ureq::Error::Timeout(Timeout::RecvResponse)));
     }
 
-    /// Regression: the write was sent again.
+    /// The write may have reached a node, so it must not be sent again.
     #[test]
     fn a_proxys_error_leaves_the_outcome_of_a_write_unknown() {
         use std::io::{BufRead as _, BufReader, Write as _};

@@ -48,7 +48,6 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    /// Regression: a backup taken ten minutes into a session had a state that was ten minutes newer.
     #[test]
     fn the_point_in_time_stays_fixed_while_the_shell_runs() {
         let mut pinned = PinnedState::new("-10m").unwrap();

@@ -54,7 +54,8 @@ pub fn has_sqlite_header(path: &Path) -> bool {
 mod tests {
     use super::*;
 
-    /// Regression: the scan for unreplicated files dropped the lock of an import.
+    /// Closing any descriptor of a file drops the process's POSIX locks on it, so the header check must not do that during
+    /// an import.
     #[test]
     fn a_locked_database_keeps_its_lock() {
         let dir = tempfile::tempdir().unwrap();

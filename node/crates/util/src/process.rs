@@ -119,7 +119,7 @@ mod tests {
         child.wait().unwrap();
     }
 
-    /// Regression: under `ProtectProc=invisible`, a stopped app kept its lease forever.
+    /// `ProtectProc=invisible` makes an app's process unreadable, but a stopped app must still lose its lease.
     #[test]
     fn only_cpu_time_proves_that_an_unreadable_process_runs() {
         assert_eq!(probe(u32::MAX), (true, 0));

@@ -438,7 +438,6 @@ mod tests {
         std::fs::copy(beside(&other, "-wal"), beside(file, "-wal")).unwrap();
     }
 
-    /// Regression: the ACL's user lost its access, and the file's group gained it.
     #[test]
     fn a_file_that_is_replaced_keeps_its_acl() {
         let dir = tempfile::tempdir().unwrap();
@@ -467,7 +466,7 @@ mod tests {
         partial
     }
 
-    /// Regression: the next open brought the old database back, or a mixture of both.
+    /// SQLite applies a leftover journal at the next open, so the old database's journals must go with it.
     #[test]
     fn nothing_of_the_old_database_gets_into_the_new_one() {
         let dir = tempfile::tempdir().unwrap();
@@ -487,7 +486,7 @@ mod tests {
         assert_eq!(tables(&file), "new");
     }
 
-    /// Regression: a backup deleted the WAL of a database that had been moved away.
+    /// A WAL can belong to a database that has been moved away, so it must not be deleted.
     #[test]
     fn only_a_journal_that_may_have_commits_is_set_aside() {
         for old in [None, Some(""), Some("an SQL script")] {
@@ -512,7 +511,6 @@ mod tests {
         }
     }
 
-    /// Regression: the name grew too long, which blocked a takeover.
     #[test]
     fn the_longest_name_can_be_set_aside_repeatedly() {
         let dir = tempfile::tempdir().unwrap();
@@ -536,7 +534,7 @@ mod tests {
         assert_eq!(dir.path().read_dir().unwrap().count(), 3);
     }
 
-    /// Regression: the shell's `.output app.db-wal` destroyed commits.
+    /// The shell's `.output app.db-wal`, for example, must not destroy commits.
     #[test]
     fn no_file_of_a_database_is_truncated() {
         let dir = tempfile::tempdir().unwrap();
@@ -570,7 +568,7 @@ mod tests {
         assert_eq!(app.query_row("SELECT count(*) FROM old", [], |row| row.get(0)), Ok(2));
     }
 
-    /// Regression: a backup overwrote `FILE.partial`, and the target of a link there.
+    /// A user's `FILE.partial` stays intact, and so does the target of a link at the unfinished file's path.
     #[test]
     fn an_unfinished_file_overwrites_no_other() {
         let dir = tempfile::tempdir().unwrap();

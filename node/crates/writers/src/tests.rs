@@ -253,7 +253,7 @@ fn a_drop_and_a_transaction_are_never_in_flight_together() {
     assert_eq!(node.step(|path| path.accept_drop()).unwrap(), None);
 }
 
-/// Regression: a node that was paused past a writer's deadline refused the writer without checking the lease.
+/// The node can be paused past a writer's deadline, so it checks the lease before it refuses the writer.
 #[test]
 fn a_writer_past_its_deadline_gets_a_free_lease() {
     let mut node = Fixture::new(true);
@@ -410,7 +410,7 @@ fn a_part_whose_outcome_is_lost_gets_a_response_and_blocks_no_writer() {
     node.step(|path| path.report_unknown("gone"));
 }
 
-/// Regression: the app kept the gate lock while it waited for the node, until the node took it for stalled.
+/// The app holds the gate lock while it waits for the node, and the installation needs that lock.
 #[test]
 fn an_installation_ends_the_waits_of_a_writer() {
     let mut node = Fixture::new(false);
@@ -432,7 +432,7 @@ fn a_new_term_leaves_a_committed_transaction_to_the_replica() {
     assert_eq!(node.path.take_committer(ID).map(|app| (app.session, app.target)), Some((5, target)));
 }
 
-/// Regression: each retry took a round trip to the leader, so many workers on a follower were slower than one.
+/// The writer's retry then needs no round trip to the leader.
 #[test]
 fn a_follower_keeps_the_lease_of_a_writer_whose_snapshot_was_stale() {
     let mut node = Fixture::new(false);

@@ -94,7 +94,6 @@ fn mistakes_are_refused_with_their_lines() {
     }
 }
 
-/// Regression: these followed the working directory of the command.
 #[test]
 fn an_encrypted_archive_and_extensions_are_relative_to_the_file() {
     let dir = tempfile::tempdir().unwrap();
@@ -167,7 +166,7 @@ fn a_nodes_file_has_only_its_keys_and_may_depend_on_flags() {
     }
 }
 
-/// Regression: these took minutes, or all processes of the machine.
+/// The limits keep a file from taking minutes to check, or from using up the machine's processes.
 #[test]
 fn an_oversized_file_is_refused() {
     let lines = |count, line: fn(u32) -> String| String::from_iter((0..count).map(line));

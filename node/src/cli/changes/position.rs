@@ -220,7 +220,7 @@ mod tests {
         assert_ne!(found, target_of("https://example.org/hooks/secret"));
     }
 
-    /// Regression: a new `?token=` started at the current position, and skipped the changes before it.
+    /// A new `?token=` must not silently start at the current position, which skips the changes before it.
     #[test]
     fn a_position_follows_its_webhook() {
         let url = |query: &str| format!("https://example.org/hook?{query}").parse::<Url>().unwrap();

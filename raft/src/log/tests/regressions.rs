@@ -1,4 +1,4 @@
-//! Regression tests. Each comment describes the bug that the test prevents.
+//! Single cases of damage and recovery in the log store.
 
 use super::*;
 use crate::log::disk::Disk;

@@ -176,7 +176,6 @@ fn serializable_histories_are_accepted_and_corrupted_ones_rejected() {
     assert!(corrupted > 50, "{corrupted}");
 }
 
-/// Regression: an unparsable list was treated as a read with an unknown result.
 #[test]
 fn an_unparsable_read_is_rejected() {
     let txns = [txn((0, 1), &[append(1, 10)]), txn((2, 3), &[(Step::Read(1), None)])];

@@ -31,7 +31,7 @@ fn a_release_that_responds_with_errors_gets_no_request() {
     });
 }
 
-/// Regression: the target took the leader's silence for the end of the move, and let the waiting requests in.
+/// The target must not take the leader's silence for the end of the move and let the waiting requests in.
 #[test]
 fn a_release_with_errors_gets_no_request_while_there_is_no_leader() {
     if !have_app() {
@@ -77,7 +77,7 @@ fn a_second_move_cancels_the_first() {
             assert!(first.join().unwrap().contains("a later move of web has cancelled this one"));
         });
         assert!(site.responder().starts_with("1 "));
-        // Regression: a standby that was only slow had "failed to start" too.
+        // A standby that is only slow hasn't failed to start when its move is cancelled.
         site.expect("warning", "has failed to start on node 2", json!({ "ready": ["3"] }));
     }
 }
@@ -138,7 +138,7 @@ fn a_removal_warns_of_an_app_that_has_not_moved() {
     assert!(warning.contains("it has no standby"), "{warning}");
 }
 
-/// Regression: a second command inherited that duty, and replaced the restarting node by one without its flags.
+/// A command that is in charge could replace the restarting node with one that lacks its flags.
 #[test]
 fn a_command_does_not_take_charge_of_a_node_that_runs_by_itself() {
     let mut site = Site::new(1);
@@ -146,7 +146,7 @@ fn a_command_does_not_take_charge_of_a_node_that_runs_by_itself() {
     fs::File::create(site.test.node(1).dir.join("run.lock")).unwrap().try_lock().unwrap();
 }
 
-/// Regression: a move revoked all leases of the node that the app had left.
+/// Other apps keep their leases on the node that the app leaves.
 #[test]
 fn a_move_fails_no_transaction_of_another_app() {
     const APP: &str = "
@@ -217,7 +217,6 @@ os.remove('hang'); db.execute('BEGIN IMMEDIATE'); time.sleep(600)
     site.expect("ok", "", json!({ "state": "running", "recent_failures": 1 }));
 }
 
-/// Regression: the move succeeded, and the status was healthy.
 #[test]
 fn a_release_must_listen_at_its_forwarded_ports() {
     let mut site = Site::new(2);

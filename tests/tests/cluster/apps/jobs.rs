@@ -69,7 +69,6 @@ fn a_failed_job_is_reported_until_it_succeeds() {
     assert!(quire_fails(&site.app_command(&["remove", "shop.invoices"])).contains("no app is recorded"));
 }
 
-/// Regression: it kept the result of its last success.
 #[test]
 fn a_job_whose_program_is_missing_has_failed() {
     let site = Site::with_script(TestCluster::start(2, &[]), "exec sleep 600");

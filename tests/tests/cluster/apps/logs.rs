@@ -157,7 +157,7 @@ fn a_jobs_output_is_complete() {
     assert_eq!(endless.wait().unwrap().code(), Some(128 + Signal::SIGPIPE as i32));
 }
 
-/// Regression: an export to a full disk seemed to succeed, so the job went on to delete its rows.
+/// An export to a full disk must fail, so that the job doesn't go on to delete its rows.
 #[test]
 fn a_commands_result_is_written_directly() {
     let site = Site::with_script(TestCluster::start(1, &[]), "exec sleep 600");
@@ -172,7 +172,8 @@ fn a_commands_result_is_written_directly() {
     site.wait_logs(1, &["shop.job"], "(its own log may have more)");
 }
 
-/// Regression: through a pipe, Node.js lost its last output, and a full disk failed a job that had done its work.
+/// The job writes to the file itself: Node.js can lose its last output in a pipe, and a full disk must not fail a job that
+/// has done its work.
 #[test]
 fn a_log_file_is_written_directly_and_read_back() {
     let site = Site::with_script(TestCluster::start(1, &[]), "exec sleep 600");
@@ -189,7 +190,7 @@ fn a_log_file_is_written_directly_and_read_back() {
     assert!(!logs.contains("yesterday"), "{logs}");
 }
 
-/// Regression: a Node.js job lost the end of a long message, and the error after it.
+/// A single non-blocking write must take the whole message, as a Node.js job can lose whatever is left over.
 #[test]
 fn a_long_message_to_the_journal_is_taken_at_once() {
     if !have_app() {
@@ -217,7 +218,7 @@ fn a_stalled_reader_delays_neither_a_move_nor_a_stop() {
     site.wait("its exit", || stalled.try_wait().unwrap().is_some());
 }
 
-/// Regression: a frozen runner held the output back, and the app of a killed one got `SIGPIPE` while it shut down.
+/// Output arrives while the runner is frozen, while the app of a killed runner shuts down, and after the copier is killed.
 #[test]
 fn output_arrives_whatever_happens_to_the_runner_or_its_copier() {
     const APP: &str = "

@@ -62,7 +62,8 @@ impl Site {
     }
 }
 
-/// Regression: the standby imported what it had, and took the app over.
+/// When a command adds a path, the machine that last ran the app imports it, even if a standby with stale data gets the flag
+/// first.
 fn the_last_holder_imports(flags: &[&str]) {
     let mut site = Site::with_orders(&[]);
     site.put_order(2, "stale");
@@ -99,7 +100,7 @@ fn the_last_holder_imports_added_files() {
     the_last_holder_imports(FILES);
 }
 
-/// Regression: once the claim had expired, the standby imported an empty database and an empty directory.
+/// Even after the claim has expired, the standby must not import its empty database or directory.
 #[test]
 fn a_last_holder_that_is_killed_in_its_restart_still_imports() {
     for flags in [DB, FILES] {
@@ -135,7 +136,8 @@ fn a_machine_that_has_finished_its_import_has_no_lost_import() {
     site.expect("ok", "", json!({ "node": "2", "ready": ["1"] }));
 }
 
-/// Regression: a rolling restart that began with the active machine imported a standby's directory, and set the uploads aside.
+/// In a rolling restart, the directory with the uploads is imported, whether the active machine or the standby restarts
+/// first.
 #[test]
 fn added_files_come_from_the_machine_with_the_uploads_in_any_order() {
     for order in [[1, 2], [2, 1]] {
@@ -151,7 +153,7 @@ fn added_files_come_from_the_machine_with_the_uploads_in_any_order() {
     }
 }
 
-/// Regression: the machine with the uploads was awaited only until the claim had been free for 5 s.
+/// The machine with the uploads imports them even if the claim has been free for more than 5 s.
 #[test]
 fn an_empty_last_holder_leaves_the_import_to_another_after_a_slow_restart() {
     let mut site = Site::with_orders(&[]);
@@ -165,7 +167,7 @@ fn an_empty_last_holder_leaves_the_import_to_another_after_a_slow_restart() {
     site.expect("ok", "", json!({ "state": "running", "node": "1" }));
 }
 
-/// Regression: a stale copy won by its size, and brought deleted files back.
+/// The larger copy may be stale, and hold files that the app has deleted.
 #[test]
 fn a_last_holder_with_files_beats_a_machine_with_more() {
     let mut site = Site::with_orders(&[]);
@@ -195,7 +197,7 @@ fn files_of_a_machine_that_was_down_during_the_import_can_be_brought_back() {
     site.wait_order(2, "real");
 }
 
-/// Regression: the status was healthy, although the machine with the real data had come second.
+/// The machine with the real data starts second, so the status must say how to bring that data in.
 #[test]
 fn an_import_that_is_lost_at_the_first_start_degrades_the_status() {
     for (flags, problem) in [(DB, "quire restore"), (FILES, "cp -rT")] {
@@ -218,7 +220,8 @@ fn the_last_holder_removes_a_path() {
     site.expect("ok", "", json!({ "state": "running", "node": "1", "ready": ["2"] }));
 }
 
-/// Regression: the app ran on a private, empty file under a healthy status.
+/// The standby's command lacks the database, so the app runs there on a private, empty file. The status stays degraded until
+/// `quire app remove`.
 #[test]
 fn a_standby_that_replaces_a_lost_holder_removes_no_path() {
     let mut site = Site::new(3);

@@ -96,7 +96,7 @@ fn a_stopping_node_waits_for_the_app_and_its_slower_worker() {
     });
 }
 
-/// Regression: Apache's signal ended the command, and with it the node.
+/// Apache signals its process group when it stops. That must end neither the command nor its node.
 #[test]
 fn an_app_can_signal_its_process_group() {
     let mut site = Site::new(2);
@@ -114,7 +114,7 @@ fn an_app_can_signal_its_process_group() {
     site.expect_hint("exited on node", false);
 }
 
-/// Regression: PHP-FPM's workers had no claim, and so could write beside the next instance.
+/// A worker that doesn't inherit the app's environment, as with PHP-FPM, must not write once the app has lost its claim.
 #[test]
 fn a_process_without_an_environment_is_fenced() {
     const WORKER: &str = "
@@ -148,7 +148,7 @@ subprocess.run([sys.executable, '-c', sys.argv[1], os.environ['QUIRE_EXTENSION']
     });
 }
 
-/// Regression: only commits under the claim waited for files.
+/// This includes the commits of a process that doesn't run under the app's claim.
 #[test]
 fn any_commit_on_the_active_machine_waits_for_the_files() {
     if !have_app() {
@@ -211,7 +211,7 @@ fn a_worker_is_missed_where_its_app_runs() {
     site.expect("ok", "", json!({}));
 }
 
-/// Regression: a standby searched only when another `quire run` asked it to.
+/// The standby finds such files by itself, without a request from another `quire run`.
 #[test]
 fn files_that_any_program_writes_on_a_standby_get_a_hint() {
     let site = Site::with_shop(&[]);
@@ -223,7 +223,7 @@ fn files_that_any_program_writes_on_a_standby_get_a_hint() {
     site.expect_hint("files were written on this standby", false);
 }
 
-/// Regression: after a move, a cron job's files never reached the app, and the status was healthy.
+/// Such files never reach the app, so they degrade the status, also after a move to that machine.
 #[test]
 fn files_that_a_job_writes_on_a_standby_are_reported() {
     let site = Site::with_shop(&[]);

@@ -82,7 +82,6 @@ impl Site {
     }
 }
 
-/// Regression: the origin started the broken release, too.
 #[test]
 fn a_failed_move_returns_to_its_release_and_variables() {
     if !have_app() {
@@ -137,7 +136,7 @@ fn a_pin_ends_once_its_release_has_passed_elsewhere() {
     site.wait("the event", || events().contains("to node 2 (release v2)"));
 }
 
-/// Regression: the app was stopped first, and then its own machine refused it, too.
+/// The release is checked before the app is stopped, as the app's own machine can't start it either.
 #[test]
 fn a_move_into_an_unusable_release_is_refused_while_the_app_runs_on() {
     if !have_app() {
@@ -152,7 +151,7 @@ fn a_move_into_an_unusable_release_is_refused_while_the_app_runs_on() {
     assert_eq!(site.responder(), before);
 }
 
-/// Regression: after a reboot, the app stayed on a standby that responded with 500.
+/// A start that responds with 500 counts as failed, also outside a move.
 #[test]
 fn a_failed_start_goes_to_a_ready_standby() {
     if !have_app() {
@@ -229,7 +228,7 @@ impl Leftover {
     }
 }
 
-/// Regression: it passed the health check while the app waited for its port, and took writes.
+/// The leftover server responds at the app's address while the app itself doesn't listen.
 #[test]
 fn a_leftover_server_passes_no_start_and_gets_no_request() {
     if !have_app() {
@@ -250,7 +249,7 @@ fn a_leftover_server_passes_no_start_and_gets_no_request() {
     assert_eq!(taken.trim(), "0");
 }
 
-/// Regression: a server had closed its socket to finish a slow request, and its former service took the port and the writes.
+/// An app may close its socket and keep running, as it does to finish a slow request. Another server can then bind the port.
 #[test]
 fn a_server_that_takes_the_port_of_a_running_app_gets_no_request() {
     const APP: &str = "
@@ -282,8 +281,8 @@ time.sleep(600)
     site.expect("degraded", "listens at the app's address", json!({}));
 }
 
-/// Regression: with `SO_REUSEPORT`, a former service that started later took half of the writes under a healthy status.
-/// Later, an app without `--health` wasn't probed, so it stayed where no request could reach it.
+/// With `SO_REUSEPORT`, a former service that starts later can take a share of the requests. The app is then unhealthy, even
+/// without `--health`.
 #[test]
 fn a_server_that_shares_the_port_of_a_running_app_is_a_fault() {
     const SERVER: &str = "
@@ -308,7 +307,7 @@ while True:
     site.expect("ok", "", json!({ "state": "running" }));
 }
 
-/// Regression: the standby was ready, and the status healthy. Later that was still so for the app's second address.
+/// This holds for each of the app's addresses. Here the server listens at the second one, behind `--forward`.
 #[test]
 fn a_standby_with_a_leftover_server_is_not_ready_until_that_stops() {
     if !have_app() {
@@ -327,7 +326,7 @@ fn a_standby_with_a_leftover_server_is_not_ready_until_that_stops() {
     quire_json(&leftover.site.app_command(&["move", "web"]));
 }
 
-/// Regression: this failed behind `--forward`.
+/// This holds behind both `--listen` and `--forward`.
 #[test]
 fn an_app_that_has_listened_itself_can_get_a_web_server_in_front() {
     if !have_app() {
@@ -346,7 +345,8 @@ fn an_app_that_has_listened_itself_can_get_a_web_server_in_front() {
     }
 }
 
-/// Regression: after an edit of the command, or if it names each machine's address, the copy took the writes.
+/// The leftover server is detected even if the standby's command differs, as it does after an edit or if it names each
+/// machine's address.
 #[test]
 fn a_leftover_server_gets_no_request_of_another_command() {
     if !have_app() {
@@ -371,7 +371,7 @@ fn a_leftover_server_gets_no_request_of_another_command() {
     assert_eq!(taken.trim(), "0");
 }
 
-/// Regression: an app couldn't move into a container, whose port forwarder starts with it, or behind one that always runs.
+/// An app can move behind a port forwarder, whether that starts with the app, as a container's does, or always runs.
 #[test]
 fn another_command_need_not_listen_itself() {
     const FORWARDER: &str = "
@@ -416,7 +416,7 @@ while True:
     }
 }
 
-/// Regression: a new command refused such a script, but a running standby was ready.
+/// A standby that is already running checks the script of a new release, as a new command does.
 #[test]
 fn a_move_into_a_release_whose_script_has_crlf_is_refused() {
     let mut site = Site::new(2);
@@ -438,7 +438,6 @@ fn a_move_into_a_release_whose_script_has_crlf_is_refused() {
     assert!(quire_fails(&site.app_command(&["move", "web"])).contains("can't move"));
 }
 
-/// Regression: the app was down until the worker had finished its task.
 #[test]
 fn a_restart_in_place_does_not_wait_for_a_worker() {
     const BUSY: &str = "trap 'touch stopping' TERM; echo run >>runs; until test -e finish; do sleep 0.1; done; rm finish
@@ -466,7 +465,8 @@ fn a_restart_in_place_does_not_wait_for_a_worker() {
     site.wait_text(2, "data/result", "done");
 }
 
-/// Regression: without `--health`, a worker began at once. A crash was then a failed start, and the standby waited for the task.
+/// This holds without `--health`, too. A crash after the worker has begun is thus no failed start, and the app restarts in
+/// place.
 #[test]
 fn a_worker_begins_only_after_the_start_has_passed() {
     const CRASHES_APP: &str =
@@ -487,7 +487,7 @@ fn a_worker_begins_only_after_the_start_has_passed() {
     site.wait_text(1, "starts", "start\nstart\nstart");
 }
 
-/// Regression: it was crash-looping, and its backlog waited for a growing backoff.
+/// A worker that exits after each batch doesn't count as crash-looping.
 #[test]
 fn a_worker_that_exits_with_0_has_not_crashed() {
     let mut site = Site::new(1);
@@ -498,7 +498,6 @@ fn a_worker_that_exits_with_0_has_not_crashed() {
     site.expect("ok", "", json!({ "name": "batch", "state": "running", "exits": [] }));
 }
 
-/// Regression: such a standby was ready, and nothing said why its start would fail.
 #[test]
 fn hints_name_a_standby_that_is_untried_or_lacks_a_variable() {
     if !have_app() {

@@ -74,7 +74,7 @@ fn historical_states_are_backed_up_and_restored() {
     step("all databases are restored into a new cluster", || restore_cluster(&address, &url, dir.path()));
 }
 
-/// Regression: `.dump` and `.backup` saved the current state instead of the historical one.
+/// `.dump` and `.backup` save the state at the shell's point in time.
 fn shell_backup(address: &str, good: &str, dir: &Path) {
     let file = dir.join("saved.db");
     let input =
@@ -149,7 +149,7 @@ fn revert_tables(address: &str, good: &str) {
     assert_eq!(rows(address, "SELECT sum(n) FROM lines JOIN orders ON id = \"order\""), json!([[30]]));
 }
 
-/// Regression: a killed app's WAL became part of the new file, and other users could read that file.
+/// A backup that replaces a file removes the WAL that a killed app has left, and keeps the file's permissions.
 fn replace_file(address: &str, good: &str, dir: &Path) {
     let (file, link) = (dir.join("app.db"), dir.join("link.db"));
     let app = Connection::open(&file).unwrap();

@@ -13,7 +13,7 @@ use std::process::Command;
 /// The limit of the caller's user namespace.
 const WATCH_LIMIT: &str = "/proc/sys/user/max_inotify_watches";
 
-/// Regression: at the limit, no request was answered, and nothing had warned.
+/// The app keeps serving requests beyond the limit on inotify watches.
 #[test]
 fn an_app_outgrows_its_watches_with_a_warning_and_loses_nothing() {
     if let Err(why) = require_with_args("unshare", &["--user", "--map-root-user", "true"]) {
@@ -61,7 +61,7 @@ fn an_app_outgrows_its_watches_with_a_warning_and_loses_nothing() {
     site.wait("the end of the warning", || !site.status().contains("inotify watches"));
 }
 
-/// Regression: each machine read all directories several times, while the app was down.
+/// The app is down meanwhile, so no machine may scan all directories.
 #[test]
 fn moves_and_failovers_read_only_what_has_changed() {
     let mut site = Site::new(3, &[]);

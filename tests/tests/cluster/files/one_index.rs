@@ -59,7 +59,7 @@ impl Site {
     }
 }
 
-/// Regression: each database got its newest state, so rows lacked their files.
+/// An app's database and its files are restored to the same index, even if the archive has a later state of the database.
 #[test]
 fn a_restore_leaves_out_rows_whose_files_are_not_archived() {
     let (archive, mut site) = Site::archived(1);
@@ -101,7 +101,7 @@ fn a_restore_leaves_out_rows_whose_files_are_not_archived() {
     restored.quire(&["verify", "--archive"]);
 }
 
-/// Regression: a restored cluster was healthy without its app, and its HTTP API was open.
+/// After a takeover, the status reports the app as down until it starts, and `local-auth` still protects the HTTP API.
 #[test]
 fn a_restored_cluster_keeps_its_settings_and_expects_its_app() {
     let (archive, mut site) = Site::archived(1);
@@ -133,7 +133,7 @@ fn a_restored_cluster_keeps_its_settings_and_expects_its_app() {
     assert_eq!(get(&test.node(1).http, "/db/list").status, 401);
 }
 
-/// Regression: each database was saved at another time.
+/// All databases are saved at the same index, even while the app writes.
 #[test]
 fn a_backup_of_all_databases_has_the_files_of_its_rows() {
     let mut site = Site::new(1, &[]);
@@ -209,7 +209,7 @@ fn a_revert_returns_rows_files_and_the_catalog_and_can_be_undone() {
     });
 }
 
-/// Regression: the node wrote all files to its WAL, while the app was down.
+/// The app is down during a revert, so unchanged files must not pass through the node's WAL.
 #[test]
 fn a_revert_writes_only_the_files_that_have_changed() {
     const KEPT_BYTES: u64 = 12 << 20;
@@ -235,7 +235,8 @@ fn a_revert_writes_only_the_files_that_have_changed() {
     assert_eq!(site.stored("a"), "1");
 }
 
-/// Regression: the history lists a revert's commit to the database, at which the files aren't reverted yet.
+/// The history lists a revert's commit to the database, at which the files aren't reverted yet. A revert to that commit must
+/// include them.
 #[test]
 fn a_commit_of_an_earlier_revert_stands_for_all_of_it() {
     let (_archive, mut site) = Site::archived(1);

@@ -72,8 +72,7 @@ fn outcomes_are_definite_during_a_leadership_transfer() {
     write_during_fault(&mut fixture, "handed", |_| drop(ok(&address, "/leader?wait", "")));
 }
 
-/// Regression: queued writes that shared a transaction ran again, one by one, if their results were lost with the
-/// leader.
+/// Queued writes that share a transaction must not be retried one by one if their results are lost with the leader.
 #[test]
 fn queued_writes_whose_results_are_lost_are_written_once() {
     if !have_app() {

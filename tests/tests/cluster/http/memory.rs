@@ -69,7 +69,6 @@ fn read(address: &str, sql: &str) -> (u64, String) {
     (digits, String::from_utf8(last).unwrap())
 }
 
-/// Regression: each reader used four times the value's size in memory.
 #[test]
 fn readers_of_long_values_use_bounded_memory() {
     // On a busy machine every client is slow, and would be cut off.
@@ -103,7 +102,7 @@ fn readers_of_long_values_use_bounded_memory() {
     assert!(ok(&at, "/db/query", r#"["VALUES(1), (2)"]"#).contains("[[1],[2]]"));
 }
 
-/// Regression: requests that were each within all limits ended the node together.
+/// Each request is within all limits, but together they need more memory than the node has.
 #[test]
 fn a_mix_of_requests_gets_results_or_refusals() {
     let (test, at) = &start_limited(&[]);
@@ -166,7 +165,7 @@ fn inserted_lengths(lines: &mut Lines) -> Vec<usize> {
     }
 }
 
-/// Regression: each subscriber had several copies of a large row, which ended the node.
+/// The node's memory stays bounded while many subscribers read the same large rows.
 #[test]
 fn subscribers_of_the_change_feed_take_turns() {
     let (test, at) = &start_with_feed(&[("QUIRE_NO_CLIENT_TIMEOUTS", "1")]);
@@ -185,8 +184,8 @@ fn subscribers_of_the_change_feed_take_turns() {
     assert_eq!(inserted_lengths(&mut subscribe(at, &format!("{from}&tables=t"))), [5]);
 }
 
-/// Regression: the subscriber of a row that found no room kept its turn, so large rows of all databases waited. And
-/// those that began after that row, or read only other tables, needed room to skip it.
+/// The subscriber that waits for memory gives up its turn, so other large rows proceed. Subscribers that begin after that
+/// row, or read only other tables, skip it without needing room.
 #[test]
 fn a_row_that_finds_no_room_delays_no_other_subscriber() {
     let (_test, at) = &start_with_feed(&[("QUIRE_NO_CLIENT_TIMEOUTS", "1")]);
@@ -244,7 +243,7 @@ fn slow_clients_give_their_memory_up() {
     assert!(slow.status == 503 && slow.body.contains(REFUSAL), "{slow:?}");
 }
 
-/// Regression: SQLite's parser ran for minutes, and kept the database's writer busy.
+/// SQLite's parser can take minutes for such a statement, and keeps the database's writer busy meanwhile.
 #[test]
 fn parsing_ends_with_the_timeout_or_the_client() {
     let (test, at) = &start_limited(&[]);
@@ -262,7 +261,6 @@ fn parsing_ends_with_the_timeout_or_the_client() {
     assert!(delete("30s").is_done());
 }
 
-/// Regression: such a list was refused, whatever memory the node had.
 #[test]
 fn an_in_list_may_have_more_than_a_million_items() {
     let test = TestCluster::start(1, &[]);
@@ -271,7 +269,7 @@ fn an_in_list_may_have_more_than_a_million_items() {
     assert!(results.contains("[[7]]"), "{results}");
 }
 
-/// Regression: the message blamed the requests that wait for the database.
+/// The error names the limit on interactive transactions, and not that on waiting requests.
 #[test]
 fn one_transaction_too_many_is_told_so() {
     let (_test, at) = &start_limited(&[]);

@@ -39,7 +39,7 @@ fn assert_original(at: &str) {
     assert_users(at, &columns, &["integer", "text", "blob", "text"], json!([1, "ann", "secret", "Leeds"]));
 }
 
-/// Regression: the first response after a migration had the new values under the old names.
+/// Even the first response after a change of the schema has the new column names.
 #[test]
 fn columns_follow_migrations_reverts_and_restores() {
     let archive = tempfile::tempdir().unwrap();
@@ -75,7 +75,7 @@ fn columns_follow_migrations_reverts_and_restores() {
     assert_users(at, &["age", "id"], &["int", "int"], json!([30, 1]));
 }
 
-/// Regression: SQLite doesn't check the schema in such a statement, so it kept its first columns.
+/// SQLite doesn't check the schema when it runs such a statement, so a cached one would keep its first columns.
 #[test]
 fn a_query_that_reads_no_table_follows_the_schema() {
     let test = TestCluster::start(1, &[]);

@@ -209,7 +209,7 @@ fn ddl_that_changes_nothing_holds_no_turn() {
     rig.assert_keys(&[1]);
 }
 
-/// Regression: SQLite took the short read of the WAL for one of the database file, and returned zeros.
+/// SQLite would treat a short read of the WAL like one of the database file, and return zeros.
 #[test]
 fn a_read_from_a_truncated_wal_fails() {
     let rig = Rig::with_nodes(1, &[NO_IDLE_CHECKPOINTS]);

@@ -3,7 +3,7 @@
 use super::{APPEND, NAME, Rig, assert_cannot_begin, connect, error_code, last_error, run};
 use rusqlite::ErrorCode;
 
-/// Regression: the transaction committed, and its node kept the lease until it could publish it.
+/// The node must not keep the lease while the old transaction prevents it from publishing a commit.
 #[test]
 fn a_transaction_from_before_a_restart_blocks_only_its_own_node() {
     let mut rig = Rig::start_on_follower();

@@ -88,7 +88,7 @@ fn an_empty_commit_has_the_outcome_of_its_tip() {
     assert_eq!(keys(&reader), [1]);
 }
 
-/// Regression: with a super-journal, SQLite ignored that an empty commit had failed with its tip.
+/// With a super-journal, SQLite ignores the error of an empty commit whose tip has failed.
 #[test]
 fn a_connection_with_two_attachments_does_not_begin_on_the_tip() {
     let rig = Rig::start(&[]);
@@ -150,8 +150,7 @@ fn run_on_refused_tip(rig: &mut Rig, db: Connection, sql: &str) -> (Connection, 
     (db, result.unwrap_or_default())
 }
 
-/// Regression: after a failed schema change, the connection's next transaction began on the tip even if it only read, and
-/// so failed without a quorum.
+/// After a failed schema change, a transaction that only reads must not begin on the tip.
 #[test]
 fn a_reader_needs_no_quorum_after_a_stale_snapshot() {
     let rig = Rig::start(&[]);

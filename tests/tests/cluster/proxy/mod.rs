@@ -151,7 +151,8 @@ fn a_trusted_proxy_names_the_client_and_the_scheme() {
     }
 }
 
-/// Regression: streams used up the soft limit on descriptors, so that clients waited and the health check failed.
+/// Streams can use up the soft limit on descriptors. At the hard limit, further clients get 503 without waiting, and the
+/// health check still connects.
 #[test]
 fn a_proxy_raises_only_its_own_descriptor_limit_and_refuses_clients_beyond_it() {
     let dir = tempfile::tempdir().unwrap();

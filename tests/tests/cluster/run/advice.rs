@@ -76,7 +76,8 @@ fn bring_late_data_in(layout: &str) {
     first.wait("a successful status", || first.run("status").status.success());
 }
 
-/// Regression: the database was set aside as a file, `cp` wrote it through the link, and `rm` deleted the only copy.
+/// The advised commands must treat the late database as a database, although it is among the files. They keep the data of
+/// both machines.
 #[test]
 fn late_data_is_brought_into_a_directory_of_databases_and_files() {
     bring_late_data_in("--dir storage");
@@ -148,7 +149,7 @@ fn a_file_that_has_replaced_the_link_becomes_the_database() {
     assert_eq!(orders(&shop, "app.db.before-quire.1/app.db.cluster"), "first");
 }
 
-/// Regression: the paths weren't quoted.
+/// The advised command runs in a shell, so its paths must be quoted.
 #[test]
 fn the_original_of_a_lost_database_is_imported_again() {
     let shop = imported("first");
@@ -233,7 +234,7 @@ fn a_copy_that_the_node_has_kept_replaces_the_database() {
     assert_eq!(stock(&saved, ORDERS).unwrap(), "first");
 }
 
-/// Regression: the advice began with a backup, which a fenced database refuses.
+/// The advice must work on a fenced database, which refuses a backup.
 #[test]
 fn a_kept_copy_replaces_a_database_that_no_node_can_read() {
     let shop = imported("first");

@@ -76,7 +76,6 @@ fn block_follower(fixture: &Fixture) -> (u64, App) {
     (node, stalled)
 }
 
-/// Regression: the app of a new machine found no tables, and that of a returning machine repeated a migration.
 #[test]
 fn an_app_starts_on_the_current_state_of_a_new_or_returning_machine() {
     if !have_app() {
@@ -93,7 +92,6 @@ fn an_app_starts_on_the_current_state_of_a_new_or_returning_machine() {
     }
 }
 
-/// Regression: a node was ready as soon as it had a leader.
 #[test]
 fn a_returning_node_is_ready_only_once_it_has_caught_up() {
     if !have_app() {

@@ -23,7 +23,7 @@ fn check(script: &str, expected: &str) {
     assert_prints(&machine, command, expected);
 }
 
-/// Regression: the app started in the release that its command had started in.
+/// Each restart of the app resolves the link again, whichever release the command started in.
 #[test]
 fn a_start_follows_the_link_to_the_current_release() {
     let script = r#"
@@ -51,7 +51,8 @@ fn only_the_node_gets_the_archives_key() {
     check(script, "hook: \napp: \n");
 }
 
-/// Regression: a scheduled `quire verify --archive` never got the key.
+/// A job such as `quire verify --archive` needs the key. It gets it only from its own `QUIRE_ENV_FILES`, and the app doesn't
+/// get it.
 #[test]
 fn a_job_gets_the_archives_key_from_its_own_variables() {
     let script = r#"
@@ -63,7 +64,6 @@ fn a_job_gets_the_archives_key_from_its_own_variables() {
     check(script, ".\nAGE.\n.\n");
 }
 
-/// Regression: a job created a private database there, and a restarted command was refused as a second app.
 #[test]
 fn jobs_and_restarts_find_the_database_in_a_new_release() {
     let script = r#"
@@ -77,7 +77,8 @@ fn jobs_and_restarts_find_the_database_in_a_new_release() {
     check(script, "2\ncurrent\n");
 }
 
-/// Regression: after a reload, PHP wrote to a private database in the new release, and the status was healthy.
+/// The link to the release changes without a restart, as when PHP is reloaded. If the release has its own file at the
+/// database's path, the status reports it.
 #[test]
 fn a_running_app_finds_its_database_in_a_new_release() {
     let script = r#"
@@ -89,7 +90,7 @@ fn a_running_app_finds_its_database_in_a_new_release() {
     check(script, "t\n");
 }
 
-/// Regression: after each deploy, the status listed the release's code as files that the app had written.
+/// The status lists the files that the app writes in the release, but not the release's code.
 #[test]
 fn a_new_release_is_not_taken_for_the_apps_files() {
     let script = r#"
@@ -101,7 +102,7 @@ fn a_new_release_is_not_taken_for_the_apps_files() {
     check(script, "only data\n");
 }
 
-/// Regression: the app was stopped, and later jobs wrote to a private database.
+/// The app keeps running in the deleted release, and later jobs write to the replicated database.
 #[test]
 fn a_deleted_release_is_reported_and_keeps_no_job_from_its_data() {
     let script = r#"
@@ -115,7 +116,7 @@ fn a_deleted_release_is_reported_and_keeps_no_job_from_its_data() {
     check(script, "7\n");
 }
 
-/// Regression: such migrations succeeded on a private database.
+/// A migration must never succeed on a private database.
 #[test]
 fn a_job_in_a_staged_release_gets_the_apps_database_or_fails() {
     let script = r#"
@@ -149,7 +150,7 @@ fn a_start_reads_the_environment_file_again() {
     check(script, "old old other -MQuire\na b unset other -w -MQuire\n");
 }
 
-/// Regression: a bind mount replaced the replicated files, and another device kept the app down.
+/// This holds for a bind mount with stale files, and for an empty file system on another device.
 #[test]
 fn a_late_mount_gets_the_replicated_files() {
     let script = r#"
@@ -160,7 +161,7 @@ fn a_late_mount_gets_the_replicated_files() {
     check(script, "kept\nkept\nkept\n");
 }
 
-/// Regression: the image's files counted as changes.
+/// The image's files reappear in each new container, and must not count as changes.
 #[test]
 fn a_recreated_container_gets_the_replicated_files() {
     let script = r#"

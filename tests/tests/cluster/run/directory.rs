@@ -69,7 +69,6 @@ fn create(path: &Path, value: u32) {
     stock(path, &format!("CREATE TABLE t AS SELECT {value} AS a")).unwrap();
 }
 
-/// Regression: databases that an app created later were ignored, and their commits were gone after a failover.
 #[test]
 fn databases_that_the_app_creates_are_on_the_next_machine_after_a_failover() {
     let mut machines = Machines::start(3);
@@ -144,7 +143,7 @@ fn machines_that_create_the_same_path_at_once_share_the_database() {
     machines.expect(1, "for n in 1 2 3; do sql $n.db 'SELECT count(*) FROM t'; done", "3 3 3");
 }
 
-/// Regression: the path was published before the import, which then overwrote what another machine had committed.
+/// The path is published only after the import, so every acknowledged commit is in one of the successive databases.
 #[test]
 fn a_file_that_replaces_a_database_overwrites_no_commit_of_another_machine() {
     let machines = Machines::start(3);
@@ -169,7 +168,6 @@ fn a_file_that_replaces_a_database_overwrites_no_commit_of_another_machine() {
     assert_eq!(stored, Some(acknowledged));
 }
 
-/// Regression: other machines got a link to an empty database.
 #[test]
 fn a_failed_import_publishes_no_path() {
     let machines = Machines::start(1);
@@ -181,8 +179,7 @@ fn a_failed_import_publishes_no_path() {
     machines.expect(1, "sql a.db 'SELECT a FROM t'", "1");
 }
 
-/// Regression: the connection that had created a database opened the WAL of the next one at that path, and destroyed
-/// its tables.
+/// The old connection has created its database, and must not open the WAL of the next one at that path.
 #[test]
 fn a_connection_to_a_deleted_database_does_not_write_to_its_successor() {
     let machines = Machines::start(1);
@@ -198,7 +195,7 @@ except sqlite3.OperationalError:
     assert_eq!(printed(&machines.command(1, script).output().unwrap()), "refused\nt");
 }
 
-/// Regression: such commits were acknowledged, and no path led to them.
+/// No path leads to a deleted database, so a commit to it must not be acknowledged.
 #[test]
 fn no_app_commits_to_a_deleted_database() {
     let machines = Machines::start(3);
@@ -251,7 +248,7 @@ for sql in 'COMMIT', 'UPDATE t SET a = 5', 'UPDATE t SET a = a':
     );
 }
 
-/// Regression: a leader that had never read the catalog took such a database for one outside the directory.
+/// A leader that has never read the catalog must not assume that the database is outside the directory.
 #[test]
 fn no_app_commits_to_a_deleted_adopted_database_while_the_catalog_is_unreadable() {
     let mut machines = Machines::start(1);
@@ -270,7 +267,6 @@ fn no_app_commits_to_a_deleted_adopted_database_while_the_catalog_is_unreadable(
     assert!(why.contains("can't read the catalog data.dir"), "{why}");
 }
 
-/// Regression: the source had been replaced with a link, which was then removed.
 #[test]
 fn a_rename_that_the_catalog_refuses_keeps_its_source() {
     let machines = Machines::start(1);
@@ -284,7 +280,7 @@ fn a_rename_that_the_catalog_refuses_keeps_its_source() {
     assert_eq!(machines.links(1), "a.db");
 }
 
-/// Regression: the app started with a warning, on links that could be outdated.
+/// Without the catalog, the app's links could be outdated.
 #[test]
 fn an_app_does_not_restart_while_the_catalog_is_unreadable() {
     let machine = Machine::new();
@@ -304,7 +300,6 @@ fn an_app_does_not_restart_while_the_catalog_is_unreadable() {
     assert!(machine.app_dir("app").join("data/a.db").is_symlink());
 }
 
-/// Regression: all links were removed, without a message.
 #[test]
 fn a_dropped_catalog_removes_no_link() {
     let machines = Machines::start(3);
@@ -329,7 +324,7 @@ fn a_dropped_catalog_removes_no_link() {
     machines.expect(3, "sql a.db 'SELECT a FROM t'", "1");
 }
 
-/// Regression: the link changed without a message, and open connections kept committing to the previous database.
+/// Connections that are already open can't commit to it either, and the log says under which name it is kept.
 #[test]
 fn a_database_that_a_restored_catalog_displaces_is_read_only() {
     let machines = Machines::start(1);
@@ -349,7 +344,6 @@ fn a_database_that_a_restored_catalog_displaces_is_read_only() {
     assert!(std::fs::read_to_string(&log).unwrap().contains("kept as the database data.a.2"));
 }
 
-/// Regression: a deletion applied to every database of that name, wherever it was.
 #[test]
 fn a_deletion_affects_neither_a_later_database_nor_one_in_another_directory() {
     let machine = Machine::new();
@@ -367,7 +361,7 @@ fn a_deletion_affects_neither_a_later_database_nor_one_in_another_directory() {
     run("--dir", "data", "mv a.db data; sqlite3 data/a.db 'UPDATE t SET a = 3'");
 }
 
-/// Regression: the deletion found no id, so every later database of that name was read-only.
+/// A dropped database has no id, so the deletion must not make later databases of that name read-only.
 #[test]
 fn deleting_the_link_of_a_dropped_database_leaves_its_name_usable() {
     let machine = Machine::new();
@@ -383,7 +377,7 @@ fn deleting_the_link_of_a_dropped_database_leaves_its_name_usable() {
     run("--db", "data/app.db", "sqlite3 data/app.db 'CREATE TABLE t(a)'");
 }
 
-/// Regression: the first source was deleted, and the second was refused.
+/// One source has the name of the import's temporary file, and the other's name is close to the length limit.
 #[test]
 fn a_source_of_any_name_is_renamed_over_a_database() {
     let machines = Machines::start(1);
@@ -396,7 +390,7 @@ fn a_source_of_any_name_is_renamed_over_a_database() {
     }
 }
 
-/// Regression: the target was an ordinary file until the catalog had committed, which the next start refused.
+/// The target stays a link while the catalog's commit is pending, because the next start would refuse an ordinary file.
 #[test]
 fn a_kill_during_a_rename_over_a_database_loses_neither_database() {
     let machines = Machines::start(1);
@@ -417,7 +411,7 @@ fn a_kill_during_a_rename_over_a_database_loses_neither_database() {
     assert_eq!(stock(&source, "SELECT a FROM t").unwrap(), "2");
 }
 
-/// Regression: `cp -r` copied the links, so two tenants shared one database.
+/// If `cp -r` copied the links, two tenants would share one database.
 #[test]
 fn a_copy_of_a_link_is_refused_and_a_backup_is_replicated() {
     let machines = Machines::start(1);
@@ -448,7 +442,7 @@ fn unreplicable_databases_are_refused() {
     // Another app's directory has the same name.
     let text = refused(&run(&["--dir", "other/data", "--", "true"]));
     assert!(text.contains("--name"), "{text}");
-    // Regression: a --name for a --db disabled that check.
+    // The check also applies if a --db has a --name.
     let text = refused(&run(&["--db", "own.db", "--name", "own", "--dir", "other/data", "--", "true"]));
     assert!(text.contains("the name data is already used by"), "{text}");
     printed(&run(&["--dir", "other/data", "--name", "other", "--", "true"]));
@@ -485,7 +479,6 @@ fn a_directory_takes_over_the_links_of_db_and_becomes_ordinary_files_again() {
     assert!(dir.join("data/b.db").is_symlink());
 }
 
-/// Regression: `--eject` succeeded although it had omitted databases.
 #[test]
 fn eject_writes_every_database_of_a_directory_or_fails() {
     let machine = Machine::new();
@@ -501,7 +494,7 @@ fn eject_writes_every_database_of_a_directory_or_fails() {
 
     let text = refused(&run("run --eject --dir data"));
     assert!(text.contains("add --name shop"), "{text}");
-    // Regression: these succeeded, and the last one wrote the other app's database.
+    // A wrong name or path is refused, and another app's database is never written.
     create(&dir.join("blog/a.db"), 4);
     printed(&run("run --dir blog -- true"));
     for flags in ["--dir data --name typo", "--dir new/blog", "--db data/a.db", "--dir blog --name shop"] {
@@ -521,7 +514,7 @@ fn eject_writes_every_database_of_a_directory_or_fails() {
     }
 }
 
-/// Regression: each of these succeeded, and left a link or removed it.
+/// A refused eject leaves every link in place, and a successful one replaces them all with files.
 #[test]
 fn eject_succeeds_only_if_no_link_is_left() {
     let (machine, other) = (Machine::new(), Machine::new());
@@ -561,13 +554,12 @@ fn eject_succeeds_only_if_no_link_is_left() {
         assert_eq!(stock(&dir.join(file), "SELECT a FROM t").unwrap(), "1");
     }
 
-    // Regression: this file counted as a copy of the database, and was replaced by a link.
+    // An ejected file that differs only in its header is not a copy of the database, so no link may replace it.
     stock(&dir.join("data/a.db"), "PRAGMA user_version = 8").unwrap();
     let text = refused(&run(&machine, "run --dir data -- true"));
     assert!(text.contains("both have content"), "{text}");
 }
 
-/// Regression: one of the connections could never write, or failed to open.
 #[test]
 fn threads_that_create_the_same_database_can_all_write() {
     let machines = Machines::start(1);
@@ -585,7 +577,6 @@ with concurrent.futures.ThreadPoolExecutor(6) as pool:
     machines.expect(1, "sql 20.db 'SELECT count(*) FROM t'", "6");
 }
 
-/// Regression: an open failed if another thread's link appeared during it.
 #[test]
 fn threads_can_open_a_path_while_it_becomes_a_link() {
     let app = "

@@ -28,7 +28,7 @@ fn rows(machine: &Machine) -> String {
     printed(&run(machine, &[&["--"], &query[..]].concat()))
 }
 
-/// Regression: the driver created a new database as an ordinary file, and its commits were lost at a failover.
+/// Such a driver would create a new database as an ordinary file, whose commits are lost at a failover.
 #[test]
 fn a_driver_with_its_own_sqlite_is_refused_with_the_flag_that_replicates_it() {
     let machine = Machine::new();
@@ -84,8 +84,7 @@ for vfs in sys.argv[1:]:
         print('refused', flush=True)
 ";
 
-/// Regression: after the extension was loaded, a WAL open bypassed the supervisor, which still granted the process its
-/// turn.
+/// A process can mix the `unix` VFS with the extension's. Each of its writes must be replicated or refused.
 #[test]
 fn a_process_that_loads_the_extension_later_commits_through_the_node() {
     let machine = Machine::new();
@@ -107,7 +106,6 @@ fn a_process_that_loads_the_extension_later_commits_through_the_node() {
     }
 }
 
-/// Regression: the app continued with an ordinary file.
 #[test]
 fn the_extension_refuses_a_file_that_has_replaced_the_link() {
     let machine = Machine::new();

@@ -42,7 +42,6 @@ impl App {
 
 const CREATE: &str = "CREATE TABLE t AS SELECT 1 AS a";
 
-/// Regression: it reported "nothing to eject", and the app went on without the newest commits.
 #[test]
 fn a_file_that_lacks_commits_is_not_taken_for_ejected() {
     let app = App::new();
@@ -58,7 +57,7 @@ fn a_file_that_lacks_commits_is_not_taken_for_ejected() {
     assert_eq!(app.rows("app.db"), "1");
 }
 
-/// Regression: a start script that ejects each time failed once the app had written its file.
+/// A start script may eject at each start.
 #[test]
 fn an_eject_can_be_repeated_after_the_app_has_used_its_file() {
     let app = App::new();
@@ -73,7 +72,7 @@ fn an_eject_can_be_repeated_after_the_app_has_used_its_file() {
     assert!(refused(&app.run("--eject --db app.db")).contains("differs"));
 }
 
-/// Regression: a forgotten cron job undid the eject like any first import.
+/// A forgotten cron job can undo an eject by importing the file again.
 #[test]
 fn the_import_of_an_ejected_file_warns_even_without_the_nodes_directory() {
     let app = App::new();
@@ -84,7 +83,6 @@ fn the_import_of_an_ejected_file_warns_even_without_the_nodes_directory() {
     assert!(job.status.success() && String::from_utf8_lossy(&job.stderr).contains("was ejected"), "{job:?}");
 }
 
-/// Regression: both files were readable for all.
 #[test]
 fn an_ejected_file_is_no_more_readable_than_before() {
     let app = App::new();
@@ -95,7 +93,7 @@ fn an_ejected_file_is_no_more_readable_than_before() {
     // As after a kill before the import's last step.
     std::fs::rename(app.dir.join("imported.db.before-quire"), app.dir.join("imported.db.quire-import"))
         .unwrap();
-    // Regression: root kept the file for itself. This has no effect for other users.
+    // An eject by root keeps the file's owner. This change of owner has no effect for other users.
     let _ = std::os::unix::fs::lchown(app.dir.join("created.db"), Some(1234), None);
     let owner =
         || std::os::unix::fs::MetadataExt::uid(&app.dir.join("created.db").symlink_metadata().unwrap());
@@ -106,7 +104,6 @@ fn an_ejected_file_is_no_more_readable_than_before() {
     assert_eq!((app.mode("imported.db"), app.rows("imported.db")), (0o640, "1,2".into()));
 }
 
-/// Regression: the links were moved or removed, and all databases were written there.
 #[test]
 fn a_directory_is_not_ejected_above_or_below_itself() {
     let app = App::new();
@@ -121,7 +118,7 @@ fn a_directory_is_not_ejected_above_or_below_itself() {
     }
 }
 
-/// Regression: after a start on an empty data directory, the link was removed as that of a database "never created".
+/// A start on an empty data directory doesn't prove that the database was never created, so the eject keeps the link.
 #[test]
 fn a_database_in_a_lost_data_directory_is_not_taken_for_never_created() {
     let app = App::new();
@@ -137,7 +134,6 @@ fn a_database_in_a_lost_data_directory_is_not_taken_for_never_created() {
     assert_eq!(app.rows("app.db"), "1");
 }
 
-/// Regression: the link was removed, and the file stayed behind in the node's directory.
 #[test]
 fn a_file_that_was_copied_over_the_link_is_ejected() {
     let app = App::new();
@@ -200,7 +196,6 @@ fn commit_during_ejects(prepare: fn(&App, &str), commit: fn(&App, &str) -> bool)
     node.end();
 }
 
-/// Regression: the eject succeeded, and the file lacked the row.
 #[test]
 fn a_commit_during_an_eject_is_not_missed() {
     commit_during_ejects(
@@ -213,7 +208,7 @@ fn a_commit_during_an_eject_is_not_missed() {
     );
 }
 
-/// Regression: the file was unlocked while it was moved, and was then removed with the new row.
+/// The file must stay locked while the eject moves it.
 #[test]
 fn a_commit_to_a_file_that_was_copied_over_the_link_is_not_missed() {
     commit_during_ejects(
@@ -231,7 +226,7 @@ fn a_commit_to_a_file_that_was_copied_over_the_link_is_not_missed() {
     );
 }
 
-/// Regression: a database of one page counted as lost, so the app could neither start again nor leave.
+/// A database of one page is valid: the app can start on it again, and it can be ejected.
 #[test]
 fn an_imported_database_without_tables_is_not_taken_for_lost() {
     let app = App::new();

@@ -83,19 +83,20 @@ fn check_data(shops: &[Shop; 3], layout: &str) {
     assert!(!logs().contains("can't start"), "{}", logs());
 }
 
-/// Regression: an empty machine started the app after 2 s, or at once if it had a `.keep`.
+/// A `.keep` file or an empty `app.db` doesn't count as data.
 #[test]
 fn empty_founders_wait_for_a_slow_one_with_data() {
     found_cluster(&mut Rng::new(seed()), RAILS, true);
 }
 
-/// Regression: without `--single`, the others took the database that the import had created for the app's data.
+/// Without `--single`, the database exists before its import is complete, and the others must not take it for the app's
+/// data.
 #[test]
 fn empty_founders_wait_for_one_that_restarts_during_its_import() {
     restart_during_import(LAYOUTS[5], "app.db");
 }
 
-/// Regression: its catalog existed, so it didn't announce its databases again.
+/// The restarted founder must announce its databases again, although its catalog already exists.
 #[test]
 fn empty_founders_wait_for_one_that_restarts_during_the_import_of_a_directory() {
     restart_during_import("--app shop --dir storage", "storage.app.db");
@@ -130,7 +131,7 @@ fn simultaneous_first_starts_serve_the_data() {
     }
 }
 
-/// Regression: these databases were set aside as files, and the link to an empty one took their place.
+/// The databases are in a directory of replicated files, but must not be set aside as files.
 #[test]
 fn a_late_machine_imports_the_databases_that_the_cluster_lacks() {
     let [mut first, mut late] = [1, 2].map(Shop::new);
@@ -146,7 +147,7 @@ fn a_late_machine_imports_the_databases_that_the_cluster_lacks() {
     assert!(!late.status().contains("aside"), "{}", late.status());
 }
 
-/// Regression: the next takeover set it aside as a file.
+/// A takeover must not set it aside as a file.
 #[test]
 fn a_database_in_the_place_of_a_standbys_link_stays_there() {
     let [mut active, mut standby] = [1, 2].map(Shop::new);

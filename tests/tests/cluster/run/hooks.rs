@@ -111,7 +111,7 @@ fn an_asynchronous_driver_loads_the_extension_before_the_app_continues() {
     assert!(loaded.ends_with("/libquire_vfs.so"), "{loaded}");
 }
 
-/// Regression: after a leader was lost, apps reported "disk I/O error" without the cause.
+/// Apps often report only SQLite's generic message, such as "disk I/O error".
 #[test]
 fn the_cause_of_a_sqlite_error_is_logged_to_stderr() {
     if !Program::Python.is_available() {
@@ -134,7 +134,7 @@ fn the_cause_of_a_sqlite_error_is_logged_to_stderr() {
     assert!(logged.contains("unable to open") && !logged.contains(reason), "{logged}");
 }
 
-/// Regression: the drivers ignored the error of `sqlite3_reset`, and returned the id of a row that was never committed.
+/// These drivers ignore the error of `sqlite3_reset`, but must not return the id of a row that isn't committed.
 #[test]
 fn a_failed_commit_of_a_statement_with_returning_is_raised() {
     let script = |runtime, file: &str, needed| {

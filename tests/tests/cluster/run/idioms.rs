@@ -112,7 +112,7 @@ impl Site {
             for dir in ["data", "data/db"] {
                 chown(machine.app_dir(dir), Some(NODE_USER), Some(GROUP)).unwrap();
             }
-            // Regression: the file that root's `touch` had left kept the node from starting.
+            // The node must start despite an empty file that root's `touch` has left.
             std::fs::write(machine.data().join("db/touched.db"), "").unwrap();
             std::fs::set_permissions(machine.data().join("db/touched.db"), PermissionsExt::from_mode(0o600))
                 .unwrap();
@@ -168,8 +168,7 @@ fn as_user(machine: &Machine, user: u32, quire: &Path, dir: &Path) -> Command {
     command
 }
 
-/// Regression: Roundcube's `touch` ended the node, its test for size 0 never held, and pgAdmin's `chmod` failed without
-/// a reason.
+/// The idioms come from real apps, such as Roundcube's `touch` and its test for size 0, and pgAdmin's `chmod`.
 #[test]
 fn idioms_work_in_every_mode_or_are_explained() {
     if !Program::Python.is_available() || !Program::Cli.is_available() {
@@ -222,7 +221,7 @@ fn an_empty_file_stays_empty_until_the_app_uses_it() {
     assert_eq!(stock(&machine.data().join("db/app.db"), "SELECT a FROM t").unwrap(), "7");
 }
 
-/// Regression: the second app got the first one's databases, as it couldn't read that app's directory.
+/// A second app must not get the first one's databases just because it can't read that app's directory.
 #[test]
 fn an_app_in_a_private_directory_keeps_its_names() {
     if !geteuid().is_root() {
@@ -262,7 +261,7 @@ fn an_app_in_a_private_directory_keeps_its_names() {
     printed(&run(blog, "shared", "--db db.sqlite3 --name db"));
 }
 
-/// Regression: the first user's path, which the second can't read, kept the name for ever.
+/// The name becomes free although the second user can't read the first user's path.
 #[test]
 fn another_user_gets_the_name_of_a_database_that_was_ejected_and_dropped() {
     if !geteuid().is_root() || !Program::Cli.is_available() {

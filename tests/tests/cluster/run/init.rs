@@ -68,7 +68,8 @@ fn it_overwrites_a_file_only_with_force_and_a_working_app() {
     std::fs::write(dir.join("quire.toml"), "mine").unwrap();
     assert!(refused(&init("-- touch ran")).contains("--force") && !dir.join("ran").exists());
     assert!(refused(&init("--force -- false")).contains("the app has failed"));
-    // Regression: an app that couldn't bind its port got a file, as its former service had written the database.
+    // A failing app gets no file even if a database was written meanwhile, as when its former service still runs and holds
+    // the port.
     rusqlite::Connection::open(dir.join("source.db")).unwrap().execute_batch("CREATE TABLE t(a)").unwrap();
     std::fs::write(dir.join("fail"), "cp source.db app.db; exit 1").unwrap();
     assert!(refused(&init("--force -- sh fail")).contains("the app has failed"));
@@ -100,7 +101,8 @@ print("up", flush=True)
 server.serve_forever()
 "#;
 
-/// Regression: the file had neither those uploads nor a health check, so a failover lost them under a healthy status.
+/// The uploads are next to the database, outside the working directory, and a failover loses them unless the file lists
+/// them.
 #[test]
 fn it_proposes_the_directory_of_the_database_and_the_last_page_that_has_passed() {
     let machine = Machine::new();
@@ -158,7 +160,7 @@ print("up", flush=True)
 server.serve_forever()
 "#;
 
-/// Regression: the health check added a row every 2 s, and the key wasn't named.
+/// A health check repeats, so a page that writes would keep adding rows. A key that isn't replicated is named in a warning.
 #[test]
 fn it_proposes_no_page_that_writes_and_no_directory_with_a_program_that_ran() {
     let machine = Machine::new();
@@ -195,7 +197,7 @@ fn it_proposes_no_page_that_writes_and_no_directory_with_a_program_that_ran() {
     }
 }
 
-/// Regression: Ctrl-C while Gunicorn was waiting for its port gave a file without any of the app's data.
+/// An app that is still waiting for its port, as Gunicorn can be, hasn't shown where its data is.
 #[test]
 fn an_app_that_is_stopped_before_it_has_started_gets_no_file() {
     let machine = Machine::new();

@@ -2,7 +2,7 @@
 
 use super::service_machine::check;
 
-/// Regression: the app started without these variables, and nothing said so.
+/// Spaces around `=` are allowed. systemd ignores a line with `export`, so that line gets a warning.
 #[test]
 fn variables_are_read_as_by_systemd() {
     let script = r#"
@@ -13,7 +13,7 @@ fn variables_are_read_as_by_systemd() {
     check(script, "/etc/default/quire-shop: line 2\n");
 }
 
-/// Regression: a restarted timer ran its daily job again.
+/// Restarting a timer can run its daily job again.
 #[test]
 fn a_timer_is_left_alone_or_recreated() {
     let script = r#"
@@ -29,7 +29,7 @@ fn a_timer_is_left_alone_or_recreated() {
     check(script, "daemon-reload start\ndisable daemon-reload daemon-reload start\n");
 }
 
-/// Regression: the checks passed, and the node then failed in its sandbox.
+/// The node runs in a sandbox, where some of the installer's paths are hidden or not writable.
 #[test]
 fn the_nodes_paths_are_checked_as_its_service_sees_them() {
     let script = r#"
@@ -45,7 +45,7 @@ fn the_nodes_paths_are_checked_as_its_service_sees_them() {
     check(script, expected);
 }
 
-/// Regression: the import changed the unit's mounts, so the next installation rewrote it.
+/// The import must not change the unit's mounts, or the next installation would rewrite the unit.
 #[test]
 fn a_unit_stays_the_same_when_its_database_appears() {
     let script = r#"

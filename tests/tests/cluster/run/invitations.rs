@@ -2,7 +2,7 @@
 
 use super::service_machine::check;
 
-/// Regression: the copy had the mode of a file that only its directory had protected.
+/// A file may be protected only by its directory, so its copy can't simply have the same mode.
 #[test]
 fn variables_gain_no_reader_and_keep_the_app() {
     let script = r#"
@@ -38,7 +38,7 @@ fn variables_gain_no_reader_and_keep_the_app() {
     check(script, expected);
 }
 
-/// Regression: only the node's `--env-file` was searched for the key.
+/// The key is left out wherever it appears: in the variables of the node, the app or a job, and in their commands.
 #[test]
 fn the_archives_key_stays_behind() {
     let script = r#"

@@ -32,7 +32,7 @@ pub(super) fn assert_prints(machine: &Machine, mut command: Command, expected: &
     assert!(ended.is_ok() && running.0.wait().unwrap().success(), "{errors}");
 }
 
-/// Regression: commands without a handler ignored SIGTERM, and orphans stayed zombies.
+/// In process 1, the kernel ignores SIGTERM unless the command has a handler.
 #[test]
 fn process_1_reaps_orphans_and_ends_on_sigterm() {
     let machine = Machine::new();
@@ -51,7 +51,7 @@ fn process_1_reaps_orphans_and_ends_on_sigterm() {
     assert_eq!(running.end().0, Some(143));
 }
 
-/// Regression: the extension was unpacked where it can't be loaded, and the app's writes failed.
+/// The extension can't be loaded from a noexec mount. If there is no other place for it, a message names the cause.
 #[test]
 fn the_extension_avoids_noexec_caches() {
     let machine = Machine::new();
@@ -68,7 +68,7 @@ fn the_extension_avoids_noexec_caches() {
     assert!(output.contains("which is on a noexec mount"), "{output}");
 }
 
-/// Regression: they shared one index and its lock, so the second app never started.
+/// Each app needs its own index and lock, so that both can run at once.
 #[test]
 fn two_containers_may_have_their_files_at_the_same_path() {
     let machine = Machine::new();
@@ -103,7 +103,7 @@ fn two_apps_do_not_replicate_one_directory() {
     assert!(running.0.wait().unwrap().success());
 }
 
-/// Regression: paths were compared as text. A WAL couldn't be opened, and new databases weren't replicated.
+/// Directories are recognized by their identity, not by the text of their paths.
 #[test]
 fn a_sandbox_may_mount_directories_at_other_paths() {
     let machine = Machine::new();
@@ -121,7 +121,7 @@ fn a_sandbox_may_mount_directories_at_other_paths() {
     assert_eq!(printed(&command.output().unwrap()), "b.db\n1");
 }
 
-/// Regression: a node at the default address wasn't asked, so `main` was restored.
+/// A node at the default address is asked too. Without a node, the restore assumes `main` and warns.
 #[test]
 fn a_restore_from_the_archive_asks_the_node_for_its_default_database() {
     if let Err(why) = require_with_args("unshare", &["--net", "ip", "link", "set", "lo", "up"]) {

@@ -14,8 +14,7 @@ fn is_running(pid: &Path) -> bool {
     std::fs::read(format!("/proc/{}/cmdline", pid.trim())).is_ok_and(|line| !line.is_empty())
 }
 
-/// `pm2 start` and `gunicorn --daemon` exit as soon as the server runs. Regression: the node then stopped, and the
-/// server's writes failed.
+/// `pm2 start` and `gunicorn --daemon` exit as soon as the server runs, and the server still needs the node for its writes.
 #[test]
 fn the_node_keeps_running_for_a_daemonized_server() {
     if !Program::Python.is_available() {

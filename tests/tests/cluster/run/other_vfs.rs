@@ -38,19 +38,19 @@ fn replicates(function: &str, position: &str) {
     assert_eq!(stock(&replica, "SELECT group_concat(n) FROM t").unwrap(), "1,2,3,4,5,6");
 }
 
-/// Regression: the methods took the borrower's `pAppData` for their own, and told files apart by their table.
+/// The methods can't rely on the VFS's `pAppData`, which is the borrower's, or tell files apart by their method table.
 #[test]
 fn a_vfs_may_copy_the_methods() {
     replicates("borrower", "above");
 }
 
-/// Regression: the file of a new database had no shared memory when it was opened.
+/// The file of a new database must offer shared memory as soon as it is opened.
 #[test]
 fn a_shim_may_be_above() {
     replicates("shim", "above");
 }
 
-/// Regression: the WAL was taken for an ordinary file, so commits succeeded without being replicated.
+/// The WAL must be recognized under a copy of its name, or its commits aren't replicated.
 #[test]
 fn a_shim_above_may_copy_file_names() {
     replicates("shim_that_copies_names", "above");
@@ -61,7 +61,7 @@ fn a_shim_above_may_call_the_methods_of_any_version() {
     replicates("shim_that_ignores_versions", "above");
 }
 
-/// Regression: SQLite got no time if the shim lacked `xCurrentTimeInt64`.
+/// SQLite must get the time even if the shim lacks `xCurrentTimeInt64`.
 #[test]
 fn a_shim_may_be_below() {
     replicates("shim", "below");
@@ -80,7 +80,7 @@ fn a_write_is_refused_if_the_wal_bypasses_the_extension() {
     assert_eq!(stock(&test.node(1).database("app"), "SELECT count(*) FROM sqlite_schema").unwrap(), "0");
 }
 
-/// Regression: SpatiaLite's library PROJ borrows the default VFS's methods, and the app died of SIGSEGV.
+/// SpatiaLite's library PROJ borrows the default VFS's methods.
 #[test]
 fn spatialite_works() {
     const LOAD: &str = "import sqlite3; db = sqlite3.connect(NAME, isolation_level=None); \

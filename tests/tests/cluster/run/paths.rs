@@ -72,7 +72,8 @@ fn a_database_created_without_the_extension_is_reported_and_imported() {
     assert_eq!(stock(&replicated, "SELECT a FROM t").unwrap(), "7");
 }
 
-/// Apps restore a database by renaming a file to its path. Regression: their later writes weren't replicated.
+/// Apps restore a database by renaming a file to its path. That file isn't replicated, so the command warns, and the next
+/// start says how to restore it.
 #[test]
 fn a_replaced_database_is_reported_and_usable() {
     if !Program::Cli.is_available() {
@@ -113,8 +114,7 @@ fn a_replaced_database_is_reported_and_usable() {
     assert_eq!(stock(&earlier, "SELECT a FROM t").unwrap(), "1");
 }
 
-/// Stopping the app on all machines also stops the nodes. Regression: the first `--eject` waited for 40 s, and failed
-/// with "Error code 5130".
+/// Stopping the app on all machines also stops the nodes. The first `--eject` must not wait for them.
 #[test]
 fn undo_waits_for_a_quorum_and_restores_an_ordinary_file() {
     if !Program::Cli.is_available() {
@@ -172,8 +172,8 @@ fn eject_can_use_the_local_replica_without_a_quorum() {
     assert_eq!(quire_tests::hosts::rows(&app, "SELECT * FROM t"), ["7"]);
 }
 
-/// Regression: SQLite applied the WAL of a deleted database to the ejected file. The WAL of a moved one has its last
-/// commits.
+/// SQLite must not apply the WAL of a deleted database to the ejected file. The WAL is kept, because that of a moved
+/// database has its last commits.
 #[test]
 fn the_wal_of_an_earlier_file_is_set_aside() {
     let machine = Machine::new();
@@ -200,7 +200,7 @@ fn the_wal_of_an_earlier_file_is_set_aside() {
     assert_eq!(quire_tests::hosts::rows(&app, "SELECT * FROM t"), ["7"]);
 }
 
-/// Regressions: the node of `quire run` had no audit log, and a client's URL in the environment was a usage error.
+/// The node of `quire run` has an audit log, and a client's URL in the environment is no usage error.
 #[test]
 fn run_has_an_audit_log_and_ignores_a_url_in_the_environment() {
     let machine = Machine::new();
@@ -217,7 +217,7 @@ fn run_has_an_audit_log_and_ignores_a_url_in_the_environment() {
     running.end();
 }
 
-/// Regression: after an import, the content was only in the WAL. Fossil rejected the file, and `cp` copied no tables.
+/// Fossil and `cp` read the database file directly, and miss content that is only in the WAL.
 #[test]
 fn the_file_has_the_content_after_an_import_and_when_idle() {
     if !Program::Cli.is_available() {
@@ -248,7 +248,7 @@ fn the_file_has_the_content_after_an_import_and_when_idle() {
     test.wait("the imported pages", || dir.join("copy1.db").metadata().unwrap().len() > 50_000);
 }
 
-/// Regression: while the node retried the port, `quire run` blamed a missing majority.
+/// While the node retries the port, `quire run` must not blame a missing majority.
 #[test]
 fn a_port_in_use_is_the_only_cause_that_run_reports() {
     let machine = Machine::numbered(9);

@@ -46,7 +46,7 @@ fn all_mistakes_are_reported_before_a_node_starts() {
     assert!(!machine.data().exists() && !dir.join("new").exists() && !dir.join("good.db").is_symlink());
 }
 
-/// Regression: new machines joined, failed on this path, and left the cluster without a quorum.
+/// A new machine may lack the directory, and failing after it has joined can cost the cluster its quorum.
 #[test]
 fn the_directory_of_a_database_is_created() {
     let machine = Machine::new();
@@ -55,7 +55,7 @@ fn the_directory_of_a_database_is_created() {
     assert!(dir.join("state/of/app.db").is_symlink());
 }
 
-/// Regression: root imported into a directory that the app's group couldn't enter.
+/// Root must not import into a directory that the app's group can't enter.
 #[test]
 fn the_socket_group_must_reach_a_new_data_directory() {
     if !nix::unistd::geteuid().is_root() {
@@ -76,7 +76,8 @@ fn the_socket_group_must_reach_a_new_data_directory() {
     printed(&run(&machine, &dir, &line));
 }
 
-/// Regression: machines that had a copy of the app's directory joined, exited, and took the quorum with them.
+/// A machine with a copy of the app's directory has already joined when it finds the conflict, so the quorum may depend on
+/// its node.
 #[test]
 fn a_new_member_keeps_its_node_while_its_database_conflicts() {
     let [one, two] = [1, 2].map(Machine::numbered);
@@ -106,7 +107,7 @@ fn a_new_member_keeps_its_node_while_its_database_conflicts() {
     wait_for("standing by");
 }
 
-/// Regression: the database was imported from under a server that opens it for each request.
+/// A server that opens the database for each request may have no open file to detect, but it listens at the app's address.
 #[test]
 fn a_server_at_the_apps_address_prevents_the_import_for_a_file() {
     if !have_app() {
@@ -137,7 +138,7 @@ fn a_server_at_the_apps_address_prevents_the_import_for_a_file() {
     assert!(dir.join("app.db").is_symlink(), "{output:?}");
 }
 
-/// Regression: such a standby joined, and then couldn't restore a file.
+/// A standby that can't write the files can't restore them, so it must be refused before it joins.
 #[test]
 fn a_file_is_refused_if_its_user_cannot_write_the_files() {
     if !nix::unistd::geteuid().is_root() {
@@ -162,7 +163,8 @@ fn a_file_is_refused_if_its_user_cannot_write_the_files() {
     );
 }
 
-/// Regression: the checks refused these commands, which work.
+/// The checks must allow an interpreter that a hook creates, an eject without the extension, and the import of a read-only
+/// file.
 #[test]
 fn what_works_is_not_refused() {
     let script = r#"

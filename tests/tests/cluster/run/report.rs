@@ -31,7 +31,6 @@ fn status_text(machine: &Machine) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Regression: each crash stopped the machine's node, and `quire status` knew nothing of apps.
 #[test]
 fn a_failing_single_app_keeps_its_node_and_fails_the_status() {
     let machine = Machine::new();
@@ -49,7 +48,7 @@ fn a_failing_single_app_keeps_its_node_and_fails_the_status() {
     assert_eq!(running.end().0, Some(0));
 }
 
-/// Regression: a pod stayed ready while its app crashed at each start.
+/// A pod must not be ready while its app crashes at each start.
 #[test]
 fn readiness_can_include_the_apps_of_the_node() {
     let machine = Machine::new();
@@ -94,7 +93,7 @@ fn the_banner_describes_the_node_that_serves_and_can_be_silenced() {
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
 }
 
-/// Regression: there was no warning that the loss of either machine stops the app.
+/// The loss of either machine stops the app.
 #[test]
 fn two_voters_get_a_warning_on_both_machines() {
     let (first, second) = (Machine::numbered(1), Machine::numbered(2));
@@ -109,7 +108,7 @@ fn two_voters_get_a_warning_on_both_machines() {
     }
 }
 
-/// Regression: only the database's directory was watched.
+/// This includes files outside the database's directory.
 #[test]
 fn files_below_the_working_directory_are_listed() {
     let machine = Machine::new();
@@ -124,7 +123,7 @@ fn files_below_the_working_directory_are_listed() {
     assert!(errors.contains("changed on this machine only: public/uploads/ ("), "{errors}");
 }
 
-/// Regression: an app's other databases were lost at a failover, without any warning.
+/// A failover loses them, so the user needs a warning.
 #[test]
 fn unreplicated_databases_and_files_are_listed_once() {
     if !Program::Python.is_available() {

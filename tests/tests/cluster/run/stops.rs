@@ -206,7 +206,7 @@ fn at_a_terminal_the_manager_still_stops_an_app() {
     }
 }
 
-/// Regression: if the search for changed files began while the node stopped, the runner waited for it.
+/// The runner must not wait for a search for changed files that begins while the node stops.
 #[test]
 fn a_runner_with_files_stops_within_the_grace_period() {
     let machine = Machine::new();

@@ -281,8 +281,8 @@ fn a_ledger_is_complete_under_signals_that_restart_calls_on_an_old_kernel() {
     assert_eq!(book_orders(WITHOUT_EXTENSION, "restart", "QUIRE_OLD_KERNEL"), 0);
 }
 
-/// Regression: a program waited for a checkpoint by retrying its read lock. Signals shorten SQLite's sleeps, so it ran
-/// out of retries and failed with "locking protocol". On old kernels, each restarted call also occupied a thread.
+/// Signals shorten SQLite's sleeps, so a program that waits by retrying its read lock runs out of retries. On old kernels,
+/// restarted calls must not each occupy a thread.
 #[test]
 fn signals_do_not_fail_a_read_that_waits_for_a_checkpoint() {
     const COMMITS: u64 = 40; // About 4 MiB.
@@ -545,8 +545,8 @@ assert all[0].execute('SELECT count(*) FROM t').fetchone()[0] == 24000
 print(os.path.getsize(os.path.realpath('app.db') + '-wal') >> 23)
 ";
 
-/// The WAL must be restarted between the transactions. Regression: the program got "database is locked" then; with a
-/// single connection it waited, but the WAL still grew.
+/// The WAL must be restarted between the transactions. With one connection or two, the program gets no "database is locked",
+/// and the WAL stays short.
 #[test]
 fn a_program_without_a_busy_timeout_waits_for_a_checkpoint() {
     if require("/usr/bin/python3", "-V").is_err() {
@@ -642,8 +642,7 @@ fn children_of_a_script_write_as_an_unprivileged_user() {
     assert_eq!(database.metadata().unwrap().uid(), dir.metadata().unwrap().uid());
 }
 
-/// Apps restore a backup by renaming a file to their database's path. Regression: their later writes weren't
-/// replicated.
+/// Apps restore a backup by renaming a file to their database's path. Writes to that file wouldn't be replicated.
 #[test]
 fn an_ordinary_file_that_replaces_the_link_is_not_opened() {
     if !Program::Cli.is_available() {
@@ -713,8 +712,8 @@ db.execute('CREATE TABLE mine AS SELECT 1 AS a')
 print(db.execute('SELECT count(*) FROM mine').fetchone()[0])
 ";
 
-/// Regression: Node.js and Go copy with system calls that weren't intercepted, and a program with the extension could
-/// copy anything. One replica then diverged.
+/// Node.js and Go copy with system calls other than `write`. A copy must not change the replica, whether the program is
+/// supervised or has the extension.
 #[test]
 fn no_way_of_copying_a_file_changes_the_database() {
     if require("/usr/bin/python3", "-V").is_err() {

@@ -49,7 +49,7 @@ fn readiness_notifications_are_forwarded_to_systemd() {
     assert!(manager.recv(&mut message).is_err(), "the node's own notifications aren't forwarded");
 }
 
-/// Regression: a job with the service's socket counted as a server that had stopped.
+/// A job can have the service's socket too, and its end must not count as a stopped server.
 #[test]
 fn only_an_app_that_was_ready_is_missed_after_it_has_finished() {
     if let Err(why) = require_with_args("/usr/bin/python3", &["-c", "import socket; socket.send_fds"]) {
@@ -77,7 +77,7 @@ fn only_an_app_that_was_ready_is_missed_after_it_has_finished() {
     }
 }
 
-/// Regression: the sockets were addressed to another process id, and the node kept them open after the app had exited.
+/// The sockets must be addressed to the app's process id, and the node must not keep them open.
 #[test]
 fn an_app_gets_the_sockets_that_systemd_listens_on() {
     let machine = Machine::new();
@@ -105,8 +105,7 @@ fn an_app_gets_the_sockets_that_systemd_listens_on() {
     running.end();
 }
 
-/// systemd sends SIGTERM to all processes of a service at once. Regression: the node exited before the app, whose last
-/// writes failed.
+/// systemd sends SIGTERM to all processes of a service at once, and the app needs the node for its last writes.
 #[test]
 fn the_node_outlives_the_app_when_all_processes_get_sigterm() {
     if !Program::Python.is_available() {
@@ -129,8 +128,7 @@ fn the_node_outlives_the_app_when_all_processes_get_sigterm() {
     );
 }
 
-/// Regression: `quire run` failed with "run.lock: Permission denied", or stopped the app while another user's node was
-/// restarting.
+/// The error says that the user may not open the databases, and suggests `--socket-group`.
 #[test]
 fn missing_permission_for_another_users_node_is_reported() {
     if !nix::unistd::geteuid().is_root() {

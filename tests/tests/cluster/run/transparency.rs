@@ -71,7 +71,7 @@ impl Script {
     }
 }
 
-/// Regression: a signal without `SA_RESTART` failed the unlock, and the idle program blocked all writers.
+/// A signal without `SA_RESTART` can interrupt the unlock, and an idle program that keeps the lock blocks all writers.
 #[test]
 fn a_write_lock_is_released_when_a_signal_interrupts_its_unlock() {
     let mut script = Script::start(
@@ -112,7 +112,7 @@ print('written')
     assert_eq!(script.line(), "written");
 }
 
-/// Regression: after a lost unlock, the next transaction reused the grant, whose snapshot nobody confirmed again.
+/// After a lost unlock, the next transaction must not reuse the grant, because nobody has confirmed its snapshot again.
 #[test]
 fn a_write_lock_that_is_requested_again_needs_a_new_grant() {
     let mut script = Script::start(
@@ -135,8 +135,8 @@ for _ in range(2):
     assert_eq!(script.line(), "refused");
 }
 
-/// Regression: the kernel restarted a call whose response it had dropped, and the supervisor treated it as a new one.
-/// Python's handler lacks `SA_RESTART`, so this also shows that the flag adds it.
+/// The kernel can drop the response to a call and restart it, and the supervisor must not treat that as a new call. Python's
+/// handler lacks `SA_RESTART`, so this also shows that the flag adds it.
 #[test]
 fn restarted_syscalls_take_effect_once() {
     let machine = Machine::new();
@@ -179,8 +179,7 @@ print(os.write(wal, header), os.write(wal, header), os.lseek(wal, 0, os.SEEK_CUR
     assert_eq!(run("", script), "32 32 32");
 }
 
-/// Regression: each round leaked a descriptor into the program, and after 2,044 rounds it couldn't write. The long form
-/// runs 100,000.
+/// The long form runs 100,000 rounds.
 #[test]
 fn opening_and_closing_leaks_no_descriptor() {
     let rounds = if quire_tests::is_long("QUIRE_REOPENS") { 100_000 } else { 50 };
@@ -196,8 +195,7 @@ print(len(os.listdir('/proc/self/fd')) - before)
     assert_eq!(run("", &script), "0");
 }
 
-/// Regression: on the descriptor numbers reserved for databases, `fsync` succeeded without running, and `writev` and
-/// `dup` failed.
+/// `writev`, `dup` and `fsync` must reach the real file, even on the descriptor numbers that are reserved for databases.
 #[test]
 fn ordinary_files_work_on_reserved_descriptors() {
     let script = "
@@ -220,15 +218,14 @@ except OSError:
     assert_eq!(run("", script), "a socket has no fsync");
 }
 
-/// Regression: the program was killed without a message.
 #[test]
 fn a_start_script_may_lower_the_limit_on_open_files() {
     let script = "write(); print(resource.getrlimit(resource.RLIMIT_NOFILE)[0])";
     assert_eq!(run("ulimit -n 300", script), "300");
 }
 
-/// SQLite holds a mutex shared by all connections during a lock call. Regression: each waiting writer was blocked in
-/// that call for 20 ms or more.
+/// SQLite holds a mutex shared by all connections during a lock call, so the waiting writers must not each block in that
+/// call.
 #[test]
 fn waiting_writers_do_not_queue_in_front_of_readers() {
     let mut script = Script::start(
@@ -256,7 +253,7 @@ print(waited)
     assert!(waited < 200, "each writer has waited inside the lock call");
 }
 
-/// Regression: the worker's inherited gate lock blocked all writers on the node.
+/// The worker inherits the gate lock, which blocks all writers on the node while it is held.
 #[test]
 fn a_forked_worker_keeps_no_lock_after_the_command_is_killed() {
     let mut script = Script::start(
@@ -277,7 +274,6 @@ threading.Event().wait()
     script.assert_other_can_write();
 }
 
-/// Regression: the database was silently read-only.
 #[test]
 fn threads_write_after_the_main_thread_has_ended() {
     let script = "
@@ -294,7 +290,6 @@ ctypes.CDLL(None).pthread_exit(0)
     assert_eq!(run("", script), "1");
 }
 
-/// Regression: the daemon only got an error that its database doesn't exist.
 #[test]
 fn a_daemon_that_drops_root_gets_an_error_that_explains_the_missing_database() {
     if !geteuid().is_root() {

@@ -62,7 +62,7 @@ impl Container {
     }
 }
 
-/// Regression: the import moved the database into the home directory, and the next deploy lost it.
+/// The next deploy discards the home directory, so the import must not move the database there.
 #[test]
 fn the_node_follows_the_data_onto_its_volume() {
     for (flags, node) in [
@@ -112,7 +112,7 @@ fn a_node_in_the_home_directory_stays_there_with_a_warning() {
     assert!(!container.default_dir().is_symlink() && !container.volume.join("storage/.quire").exists());
 }
 
-/// Regression: the node of the first command made the default directory count as used.
+/// The node of such a command must not make the default directory count as used.
 #[test]
 fn a_command_without_paths_may_run_before_the_app() {
     let Some(mut container) = Container::new() else { return };
@@ -125,7 +125,7 @@ fn a_command_without_paths_may_run_before_the_app() {
     assert_eq!(printed(&container.run("--db storage/app.db", COUNT)), "3");
 }
 
-/// Regression: the node refused a directory and a key that others could change.
+/// The node must start even if a `chmod` of the volume has let others change its directory and its key.
 #[test]
 fn an_entry_point_may_open_the_volume_to_others() {
     let group = Group::from_gid(getegid()).unwrap().unwrap().name;
@@ -150,7 +150,7 @@ fn an_entry_point_may_open_the_volume_to_others() {
     }
 }
 
-/// Regression: root waited for the new owner to start the node.
+/// Root starts the node itself, without waiting for the new owner to do so.
 #[test]
 fn an_entry_point_may_give_the_volume_to_another_user() {
     if !geteuid().is_root() {
@@ -167,8 +167,8 @@ fn an_entry_point_may_give_the_volume_to_another_user() {
     assert_eq!(printed(&container.run("--db storage/app.db", COUNT)), "3");
 }
 
-/// Each container restores the archive. Its first start has `--archive-takeover`, or else is one of 0.6.0, which never
-/// followed the data. Regression: the links then led to another node than the new one on the volume.
+/// Each container restores the archive. Its first start has `--archive-takeover`, or else is one of 0.6.0, which doesn't
+/// follow the data. The links lead to the node in the container, so no new node may start on the volume.
 #[test]
 fn a_disposable_node_stays_in_the_container() {
     for paths in ["--db storage/app.db --files storage", "--dir storage --files storage"] {
@@ -186,8 +186,8 @@ fn a_disposable_node_stays_in_the_container() {
             printed(&second) == "2" && String::from_utf8_lossy(&second.stderr).contains("tmpfs"),
             "{second:?}"
         );
-        // The links alone keep it there. Regression: a task without the archive's flags left an empty node on the volume, which
-        // all later containers then used.
+        // The links alone keep it there. A task without the archive's flags must not leave an empty node on the volume for
+        // later containers to use.
         container.replace();
         container.run(&format!("--single=shop {paths}"), "true");
         container.replace();

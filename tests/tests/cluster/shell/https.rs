@@ -77,7 +77,7 @@ fn the_shell_verifies_certificates_and_fails_over_with_https() {
         "CREATE TABLE t(x);\nBEGIN;\nINSERT INTO t VALUES(1);\nCOMMIT;\nSELECT x FROM t;\n",
     );
     assert_eq!((ran.status, ran.out.as_str()), (0, "1\n"), "{ran:?}");
-    // Regression: this also needed the permission `query`.
+    // A dump doesn't need the permission `query`.
     let mut dump = command(&address, &[&ca[..], &["--user", "cron:plain", ".dump night"]].concat());
     let dump = dump.current_dir(test.dir.path()).output().unwrap();
     assert!(dump.status.success(), "{dump:?}");

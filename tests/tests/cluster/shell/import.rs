@@ -49,7 +49,7 @@ fn text_files_are_imported_atomically() {
     let input =
         format!(".nullvalue -\n.import {path} again\n.nullvalue \"\"\nSELECT * FROM again WHERE i > 4;\n");
     assert_eq!(prints(address, &[], &input), "5|0.5|a b\n6||\n");
-    // Regression: a new table had the one column "id;price".
+    // The separator is also detected for a new table.
     write("id;price\n1;2\n");
     assert_eq!(prints(address, &[], &format!(".import {path} prices\nSELECT price FROM prices;\n")), "2\n");
     write("item;price\ntea;12,50\n");

@@ -47,7 +47,6 @@ fn start_proxy(node: &str, trigger: &'static str, status: u16) -> String {
     address
 }
 
-/// Regression: each script committed its DELETE.
 #[test]
 fn a_statement_that_the_shell_misreads_or_refuses_commits_nothing() {
     let (test, address) = start();
@@ -65,7 +64,6 @@ fn a_statement_that_the_shell_misreads_or_refuses_commits_nothing() {
     }
 }
 
-/// Regression: `.quit` exited with 0.
 #[test]
 fn quit_reports_an_earlier_error_and_an_open_transaction() {
     let (_test, address) = start();
@@ -74,7 +72,7 @@ fn quit_reports_an_earlier_error_and_an_open_transaction() {
     }
 }
 
-/// Regression: the DELETE was committed without the INSERT.
+/// If the proxy fails the INSERT, the DELETE must not be committed without it.
 #[test]
 fn a_proxys_error_loses_the_transaction() {
     let (_test, address) = start();
@@ -88,7 +86,7 @@ fn a_proxys_error_loses_the_transaction() {
     assert!(ran.status == 1 && ran.error.contains("outcome unknown"), "{ran:?}");
 }
 
-/// Regression: the shell wrote to `main` and a backup saved it, whatever the default was.
+/// If the node's list of databases is unavailable, neither the shell nor a backup may assume that `main` is the default.
 #[test]
 fn a_proxys_response_never_chooses_the_database() {
     let (test, address) = start();
@@ -102,7 +100,7 @@ fn a_proxys_response_never_chooses_the_database() {
     }
 }
 
-/// Regression: a database whose name is also a statement was refused unless the node listed it.
+/// This holds even if the database's name is also a statement.
 #[test]
 fn a_script_needs_no_list_to_use_a_named_database() {
     let (_test, address) = start();
@@ -111,7 +109,7 @@ fn a_script_needs_no_list_to_use_a_named_database() {
     assert_eq!(prints("analyze", &["--http-addr", &proxy], "SELECT 1;"), "1\n");
 }
 
-/// Regression: the first line of a dump was refused, and nothing was loaded.
+/// A dump begins with `PRAGMA foreign_keys=OFF`.
 #[test]
 fn a_script_can_turn_off_the_foreign_keys_of_the_nodes() {
     let test = TestCluster::start(1, &["--foreign-keys"]);

@@ -84,7 +84,7 @@ mod tests {
     use std::io::{Read, Write};
     use std::os::unix::net::UnixListener;
 
-    /// Regression: COMMIT failed if the node needed longer than the commit timeout to publish a large transaction.
+    /// Publishing a large transaction can take longer than the commit timeout.
     #[test]
     fn a_commit_waits_while_its_node_is_publishing_it() {
         let dir = tempfile::tempdir().unwrap();

@@ -236,7 +236,7 @@ fn the_last_holder_imports_a_directory_that_comes_with_a_database() {
     assert_eq!(awaited(with(8), with(0)), [vec![], vec![1]]);
 }
 
-/// Regression: the machine that was active before an upgrade from 0.6.0 was ignored.
+/// An upgrade from 0.6.0 leaves no record of the machine that was active before it.
 #[test]
 fn a_machine_with_files_need_not_be_recorded_as_a_former_holder() {
     let with = |files| RequestedPaths { paths: paths(true), new_files: Some(files), is_impaired: false };

@@ -22,7 +22,7 @@ fn exit_0(is_server: bool) -> AppEvent {
     AppEvent::Exited(AppExit::Ended { is_success: true, recent_failures: 0, is_server, has_sidecars: false })
 }
 
-/// Regression: PocketBase exits with 0 if a migration fails, and its record was deleted.
+/// A server can exit with 0 after a failure, as PocketBase does when a migration fails, so its record stays.
 #[test]
 fn a_server_that_exits_with_0_is_missed() {
     let ending = |has_health, is_server| {
@@ -38,7 +38,6 @@ fn a_server_that_exits_with_0_is_missed() {
     assert_eq!(ending(true, true), None);
 }
 
-/// Regression: it was restarted beside ready standbys, or ended its runner, and with it the node.
 #[test]
 fn an_unresponsive_app_moves_if_it_can_and_is_restarted_otherwise() {
     let is_restarted = |single, has_standby| {

@@ -374,7 +374,7 @@ mod tests {
         assert_eq!(stage_after(&back, 200), None);
     }
 
-    /// Regression: an app that needed over a minute to start failed each of its updates.
+    /// An app that needs over a minute to start must still be able to update.
     #[test]
     fn a_trial_allows_twice_the_start_of_the_last_release() {
         assert_eq!(MoveKind::Trial.start_timeout_ms(None), Some(60_000));

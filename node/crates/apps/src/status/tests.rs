@@ -38,7 +38,6 @@ fn an_app_is_crash_looping_until_it_has_moved_or_stays_up() {
     assert_eq!((moved.standby, moved.exits.len()), (vec!["1".to_owned()], 3));
 }
 
-/// Regression: an app that served again was crash-looping for a minute.
 #[test]
 fn a_pass_ends_a_series_of_failed_starts() {
     let state = |phase, cause| {
@@ -52,7 +51,6 @@ fn a_pass_ends_a_series_of_failed_starts() {
     assert_eq!(state(AppPhase::Healthy, ExitCause::Other), AppState::CrashLooping);
 }
 
-/// Regression: for five minutes after failed deploys, each move was a crash loop.
 #[test]
 fn a_move_does_not_revive_old_failures() {
     let mut left = node(None, &[2]);
@@ -129,7 +127,7 @@ fn a_restored_app_is_down_until_a_command_of_its_kind_starts() {
     }
 }
 
-/// Regression: a worker on the same database hid that the server was stopped.
+/// A running worker on the same database has the same default name, but must not hide that the server is stopped.
 #[test]
 fn each_command_with_a_default_name_is_missed() {
     let stopped = |is_named| {
@@ -139,7 +137,7 @@ fn each_command_with_a_default_name_is_missed() {
     assert_eq!([stopped(false), stopped(true)], [1, 0]);
 }
 
-/// Regression: such a standby was ready, and a second app waited for ever.
+/// A standby that lacks the active app's database isn't ready, and a second app that waits under the same name is a fault.
 #[test]
 fn a_standby_must_be_the_same_app() {
     let active = || service(true, |run| run.data = ["orders".into()].into());
@@ -168,7 +166,7 @@ fn during_move(nodes: &BTreeMap<u64, NodeApps>, stage: MoveStage) -> AppStatus {
     app
 }
 
-/// Regression: the status advised to finish the deploy of a release that was about to fail.
+/// The release may still fail, so the status reports that it differs only once the move is done.
 #[test]
 fn standbys_are_not_compared_with_a_release_that_is_being_tried() {
     let active = service(true, |run| {
@@ -197,7 +195,7 @@ fn outage(stage: MoveStage, origin: NodeApps, target: NodeApps) -> Option<String
     faults.iter().find(|fault| fault.item.level == Severity::Degraded).map(|fault| fault.item.to_string())
 }
 
-/// Regression: the status exited 0 during a stop, a hook, a catch-up or a return, however long the app had been down.
+/// This holds whether the move is waiting for a stop, a hook, a catch-up or a return.
 #[test]
 fn a_long_pause_of_a_move_is_an_outage_until_a_start_passes() {
     use AppPhase::{Activating, Draining, Healthy, Preparing, Releasing, Standby, Starting, Stopping};
@@ -278,7 +276,7 @@ fn a_worker_that_waits_for_its_app_is_moving() {
     assert_eq!(statuses(&[(1, node)].into(), &records)[1].state, AppState::Moving);
 }
 
-/// Regression: a reason was cut at its first period, and the rest was taken for advice.
+/// A reason can contain a period, which doesn't mark the start of the remedy.
 #[test]
 fn a_failed_command_has_its_whole_reason_and_its_remedy() {
     let app = recorded([service(true, |run| {
@@ -291,7 +289,7 @@ fn a_failed_command_has_its_whole_reason_and_its_remedy() {
     assert_eq!(remedy.as_deref(), Some("Move it. Then restart its `quire run`"));
 }
 
-/// Regression: the status advised a restart, which failed those requests and brought the old release back.
+/// A restart fails the requests that are waiting, and can bring the old release back.
 #[test]
 fn no_restart_is_advised_for_an_app_with_a_backlog() {
     for is_backlogged in [false, true] {

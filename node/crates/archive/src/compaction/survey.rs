@@ -164,7 +164,6 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    /// Regression: with 1,000 databases, a cold snapshot went unnoticed for up to 125 surveys.
     #[test]
     fn any_eight_consecutive_surveys_check_all_snapshots() {
         for total in [0, 1, 8, 9, 65, 1000] {

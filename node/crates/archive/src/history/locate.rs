@@ -460,7 +460,6 @@ mod tests {
         assert!(fixture.restored(future).await.unwrap_err().contains("is in the future"));
     }
 
-    /// Regression: entries of the second incarnation restored the first one's state.
     #[tokio::test]
     async fn each_incarnation_of_a_name_is_found() {
         let mut fixture = Fixture::new();

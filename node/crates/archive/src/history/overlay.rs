@@ -169,7 +169,6 @@ impl NextPages {
 mod tests {
     use super::*;
 
-    /// Regression: the spill file kept the size of the largest transaction until the node stopped.
     #[test]
     fn discarded_pages_free_their_disk_space() {
         let dir = tempfile::tempdir().unwrap();

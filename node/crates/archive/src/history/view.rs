@@ -426,7 +426,6 @@ mod tests {
     use crate::compaction::merge::MERGE_FANOUT;
     use crate::tests::Fixture;
 
-    /// Regression: historical reads failed after a minute or two.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_state_stays_while_its_files_are_merged() {
         let mut fixture = Fixture::new();

@@ -253,8 +253,7 @@ mod tests {
         }
     }
 
-    /// Regression: every large upload failed on Azure, which rejects attributes on multipart uploads. This test sends
-    /// no request.
+    /// Azure rejects attributes on multipart uploads. This test sends no request.
     #[tokio::test]
     async fn a_multipart_upload_starts_on_azure() {
         let _ = rustls::crypto::ring::default_provider().install_default();

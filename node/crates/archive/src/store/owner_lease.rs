@@ -140,7 +140,8 @@ mod tests {
         }
     }
 
-    /// Regression: when the store returned, a waiting node took the archive before its owner had written again.
+    /// The owner can't renew its lease during an outage of the store, so it gets time to do so before a waiting node takes
+    /// the archive.
     #[test]
     fn an_outage_is_not_the_owners_silence() {
         let start = Instant::now();

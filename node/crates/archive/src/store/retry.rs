@@ -167,7 +167,7 @@ mod tests {
         Error::Generic { store: "S3", source: text.into() }
     }
 
-    /// Regression: a part of 8 MiB at 20 KB/s timed out on every attempt.
+    /// A part of 8 MiB takes about 420 s at 20 KB/s.
     #[tokio::test(start_paused = true)]
     async fn the_timeout_adapts_to_a_slow_network() {
         let (retrier, attempts) = (Retrier::default(), Cell::new(0));

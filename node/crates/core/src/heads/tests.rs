@@ -171,7 +171,7 @@ fn replicas_verify_a_seed_only_if_nothing_was_written_meanwhile() {
     );
 }
 
-/// Regression: the commit that the stale seed lacked was reported as never in the log.
+/// A stale seed lacks a commit, which must not be reported as absent from the log.
 #[test]
 fn a_part_that_corrects_a_seed_hides_no_commit() {
     let table = HeadTable {
@@ -187,7 +187,7 @@ fn a_part_that_corrects_a_seed_hides_no_commit() {
     assert_eq!((heads.remembers_commits_on(DB, 5), heads.remembers_commits_on(DB, 7)), (false, true));
 }
 
-/// Regression: after a restart, a commit to a dropped database was reported as never in the log.
+/// A commit to a dropped database must not be reported as absent from the log, even after a restart.
 #[test]
 fn a_database_knows_nothing_of_transactions_from_before_its_creation() {
     let mut heads = created();

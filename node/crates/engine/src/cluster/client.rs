@@ -206,7 +206,6 @@ mod tests {
         attempts.into_error().to_string()
     }
 
-    /// Regression: a transfer to an unfit node failed with "no quorum responded in time".
     #[tokio::test(start_paused = true)]
     async fn the_timeout_of_the_last_attempt_does_not_hide_the_cause() {
         assert_eq!(error_after(PeerResponse::Unavailable("unfit".into()), "timeout").await, "unfit");

@@ -230,7 +230,7 @@ mod tests {
         }
     }
 
-    /// Regression: a correct clock seemed behind by the stall, and then outvoted this one together with a wrong clock.
+    /// A stall makes a correct clock seem behind, and together with one wrong clock it could outvote this node's.
     #[tokio::test(start_paused = true)]
     async fn a_response_that_has_waited_through_a_stall_is_ignored() {
         for (stall_ms, expected) in [(100, Some(0)), (2000, None)] {

@@ -438,7 +438,7 @@ mod tests {
         assert!(why.contains("give HOST:PORT, such as 127.0.0.1:4001"), "{why}");
     }
 
-    /// Regression: a node retried an address without a port forever, and never joined.
+    /// An address to join needs both a host and a port.
     #[test]
     fn what_can_never_be_joined_is_refused() {
         for (address, is_refused) in

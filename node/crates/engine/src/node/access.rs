@@ -302,7 +302,7 @@ mod tests {
         assert_eq!(was.map(|(name, _)| mode(&data.join(name))), [0o700, 0o600, 0o2770]);
     }
 
-    /// Regression: an app of the group couldn't open the databases from before `--socket-group`.
+    /// An app in the group can open the databases that were created before `--socket-group` was set.
     #[test]
     fn a_new_group_gets_the_existing_databases() {
         let dir = tempfile::tempdir().unwrap();

@@ -249,7 +249,6 @@ mod tests {
         assert_eq!(state(&start("c")), (String::new(), 1, None));
     }
 
-    /// Regression: the node used an archive that its cluster didn't.
     #[test]
     fn a_refused_flag_has_no_effect_until_the_cluster_accepts_it() {
         let dir = tempfile::tempdir().unwrap();
@@ -278,7 +277,6 @@ mod tests {
         assert_eq!((url().as_str(), settings.next_change()), ("age+file:///new", None));
     }
 
-    /// Regression: such settings fell back to their defaults without a word.
     #[test]
     fn settings_of_a_later_version_are_reported() {
         let dir = tempfile::tempdir().unwrap();

@@ -111,7 +111,7 @@ mod tests {
     use std::fs::{Permissions, set_permissions};
     use std::os::unix::fs::PermissionsExt;
 
-    /// Regression: the old id stayed, so every later start concluded that the machine had rebooted.
+    /// A stale id makes every later start look like a reboot, so a start fails if it can't remove the id.
     #[test]
     fn an_earlier_boot_id_never_outlasts_a_start() {
         let dir = tempfile::tempdir().unwrap();

@@ -353,7 +353,8 @@ unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
     }
 }
 
-/// Regression: in builds of this crate alone, rustix made a raw system call, which no override sees.
+/// The simulated disk must see the rename even in builds of this crate alone, where rustix can make raw system calls that
+/// bypass the overrides.
 #[test]
 fn a_disk_without_power_sets_no_file_aside() {
     let dir = tempfile::tempdir().unwrap();

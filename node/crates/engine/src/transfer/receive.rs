@@ -260,8 +260,8 @@ mod tests {
     use crate::db::database::regressions::created;
     use quire_raft::LogPosition;
 
-    /// Regression: a fenced node that needed a snapshot stalled for 10 s per database. The repair waited for the log, and
-    /// the snapshot for the repair.
+    /// A repair waits for the log, and a snapshot waits for the repair, so on a fenced node that needs a snapshot the repair
+    /// must give way.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_repair_stops_waiting_for_the_log_when_a_snapshot_waits() {
         let dir = tempfile::tempdir().unwrap();

@@ -22,7 +22,6 @@ fn share_with(user: u32, path: &Path, kind: &str) {
     );
 }
 
-/// Regression: on a standby, the ACL's user lost its access and the group gained it, as did the user of a default ACL.
 #[test]
 fn a_standby_has_the_acls_of_the_active_machine_and_no_others() {
     let mut pair = Pair::new();
@@ -56,7 +55,7 @@ fn a_standby_has_the_acls_of_the_active_machine_and_no_others() {
     assert!(is_known(&Pair::open(pair.dir)));
 }
 
-/// Regression: in a rolling upgrade, a machine that had never got the ACLs erased their only copy.
+/// During a rolling upgrade, a standby can have the only copy of the ACLs.
 #[test]
 fn a_machine_without_acls_does_not_erase_those_that_were_never_stored() {
     let mut pair = Pair::new();
@@ -102,7 +101,6 @@ fn without_capabilities<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
     thread.join().unwrap()
 }
 
-/// Regression: the report outlasted the file, and the app couldn't be moved to that standby.
 #[test]
 fn a_standby_reports_a_wrong_owner_only_while_the_file_exists() {
     without_capabilities(|| {
@@ -120,7 +118,7 @@ fn a_standby_reports_a_wrong_owner_only_while_the_file_exists() {
     });
 }
 
-/// Regression: the standby's group got the access of the stored group, and a takeover ended the report.
+/// The machine's own group must not get the access of the stored group, and the report outlasts a takeover.
 #[test]
 fn a_file_whose_group_can_not_be_set_is_narrowed_and_reported() {
     let mut pair = Pair::new();
@@ -142,13 +140,13 @@ fn a_file_whose_group_can_not_be_set_is_narrowed_and_reported() {
     fs::set_permissions(pair.path("renamed"), Permissions::from_mode(0o600)).unwrap();
     pair.flush();
     assert!(reported(&pair).is_empty());
-    // Regression: a later change to the narrowed mode wasn't stored.
+    // Once the fault has ended, a change to the mode is stored even if it equals the narrowed one.
     fs::set_permissions(pair.path("renamed"), Permissions::from_mode(0o644)).unwrap();
     pair.check(&"the same mode as during the fault");
     assert!(reported(&pair).is_empty());
 }
 
-/// Regression: a restart made the narrowed mode and the wrong group the replicated ones, and ended the report.
+/// The stored mode and group stay as they are, and the files are still reported.
 #[test]
 fn a_restart_does_not_store_narrowed_attributes() {
     without_capabilities(|| {

@@ -8,7 +8,7 @@ fn settle(pair: &mut Pair) {
     assert!(!pair.standby.aside().exists());
 }
 
-/// Regression: an app responded with 500 on a standby, which lacked its directory for logs.
+/// An app can depend on such a directory, for example for its logs.
 #[test]
 fn an_ignored_directory_exists_on_a_standby_without_its_content() {
     let dir = tempfile::tempdir().unwrap();

@@ -298,7 +298,7 @@ fn a_large_mapped_file_is_a_fault_where_its_writes_are_missed() {
     let mut pair = Pair::on_tmpfs();
     File::create(pair.path("f")).unwrap().set_len(LARGE_FILE_BYTES + 1).unwrap();
     let mut writer = Writer::open(&pair.path("f"), false);
-    // Regression: a change of the first block didn't count.
+    // A change counts even if it is in the first block.
     writer.write_mapped(0, b"first");
     assert!(pair.commit_keeps("f") && pair.is_unverified("f") && pair.skipped().is_empty());
     writer.write_mapped(0, b"second");
@@ -341,8 +341,7 @@ pub(super) fn while_writing<T>(mut write: impl FnMut(u64) + Send, work: impl FnO
     })
 }
 
-/// Regression: a file that changed during each read was stored as a mixture, without a report. So was a new, large one that
-/// also grew.
+/// This includes a new, large file that also grows.
 #[test]
 fn a_file_that_changes_during_a_flush_is_stored_in_one_state_or_reported() {
     for (kind, blocks, commits) in [("pwrite", 6, 12), ("map", 6, 12), ("rewrite", 6, 12), ("grow", 70, 1)] {
@@ -387,7 +386,7 @@ fn a_file_that_changes_during_a_flush_is_stored_in_one_state_or_reported() {
     }
 }
 
-/// Regression: `touch` failed now and then, as each flush took a lease on its file.
+/// A lease makes a nonblocking open fail, and `touch` opens files that way.
 #[test]
 fn a_file_that_keeps_being_touched_can_always_be_opened() {
     for mut pair in [Pair::new(), Pair::on_tmpfs()] {
@@ -409,7 +408,6 @@ fn a_file_that_keeps_being_touched_can_always_be_opened() {
     }
 }
 
-/// Regression: only eight files were spared their leases, and none of over 1 MiB.
 #[test]
 fn many_files_that_keep_being_rewritten_get_no_lease() {
     let mut pair = Pair::new();
@@ -428,7 +426,7 @@ fn many_files_that_keep_being_rewritten_get_no_lease() {
     assert_eq!(open, names.iter().map(PathBuf::from).collect());
 }
 
-/// Regression: the lease fell between the read and the write of an app that updates a file now and then.
+/// An app can read a file and then update it, and a lease must not fall between the two.
 #[test]
 fn a_file_that_was_rewritten_gets_no_lease_after_a_read() {
     let mut pair = Pair::new();
@@ -446,7 +444,7 @@ fn a_file_that_was_rewritten_gets_no_lease_after_a_read() {
     assert_eq!(recent.expired(), [PathBuf::from("0")]);
 }
 
-/// Regression: each download also paid for the eight files that had been read first.
+/// A download must not pay for checks of files that were read only once.
 #[test]
 fn only_a_file_that_is_read_repeatedly_is_checked_by_later_flushes() {
     let mut pair = Pair::new();
@@ -469,7 +467,7 @@ fn only_a_file_that_is_read_repeatedly_is_checked_by_later_flushes() {
     assert_eq!(pair.store.watchers[0].open.clear(), [PathBuf::from("0")]);
 }
 
-/// Regression: a flush read events until there were none, which took seconds.
+/// The reads produce events without end, so a flush can't wait until none are left.
 #[test]
 fn a_flush_ends_while_files_keep_being_read() {
     let mut pair = Pair::new();
@@ -567,7 +565,7 @@ fn golden_torn() {
     super::golden::golden("files-2-torn.sql", rows.as_bytes());
 }
 
-/// Regression: a download into a preallocated file made the status fail.
+/// A download into a preallocated file writes this way.
 #[test]
 fn a_file_that_is_being_filled_is_no_fault() {
     let mut pair = Pair::new();
@@ -608,7 +606,6 @@ fn a_scan_does_not_overflow_the_queue_of_events() {
     assert!(pair.store.is_flushed(&pair.active, Instant::now()));
 }
 
-/// Regression: the last of three different reads was stored, without a report.
 #[test]
 fn a_small_file_that_changes_during_each_read_is_stored_in_one_state_or_reported() {
     const SIZE: usize = 32 << 10;
@@ -632,7 +629,6 @@ fn a_small_file_that_changes_during_each_read_is_stored_in_one_state_or_reported
     assert!(pair.commit_keeps("f"));
 }
 
-/// Regression: each round of a flush probed all files that had been read since the previous one.
 #[test]
 fn many_files_that_are_opened_during_a_flush_are_left_to_the_next() {
     let mut pair = Pair::new();
@@ -654,8 +650,8 @@ fn many_files_that_are_opened_during_a_flush_are_left_to_the_next() {
     assert!(due.iter().any(|(name, _)| name == Path::new("99")), "{due:?}");
 }
 
-/// Regression: a flush that had seen the file closed compared a later probe with the state before that flush. It then
-/// committed "closed", and all further writes through the mapping were lost.
+/// A file can be reopened after a flush has seen it closed. It must stay recorded as open, as writes through a mapping cause
+/// no events.
 #[test]
 fn a_file_that_is_reopened_at_any_moment_of_a_flush_keeps_its_mapped_writes() {
     let (mut pair, mut rng) = (Pair::new(), Rng::new(seed()));
@@ -683,7 +679,6 @@ fn a_file_that_is_reopened_at_any_moment_of_a_flush_keeps_its_mapped_writes() {
     }
 }
 
-/// Regression: the list ended without saying so.
 #[test]
 fn unverified_files_beyond_the_listed_ones_are_counted() {
     let mut pair = Pair::on_tmpfs();

@@ -264,7 +264,7 @@ fn a_write_through_a_link_elsewhere_is_found_by_the_sweep_and_at_a_change_of_rol
     pair.baseline.as_mut().unwrap().watcher.sweep_all(&pair.standby);
     pair.restore_standby();
     assert_eq!(pair.set_aside(), [b"stray".into()].into());
-    // Regression: it replaced the acknowledged file on all machines.
+    // A write that no sweep has found is set aside too, and doesn't replace the acknowledged file.
     write(pair.standby.path.join("0/f"), "unswept");
     pair.restore_standby();
     assert_eq!(pair.set_aside(), [b"stray".into(), b"unswept".into()].into());
@@ -297,7 +297,6 @@ fn a_file_that_is_known_to_have_a_link_elsewhere_stays_a_suspect() {
     }
 }
 
-/// Regression: one such file made a takeover read all rows.
 #[test]
 fn setting_a_file_aside_reads_no_other_rows() {
     let mut pair = with_directories(2);
@@ -343,7 +342,7 @@ fn an_import_commits_each_batch() {
     pair.check(&"the import");
 }
 
-/// Regression: its files were set aside like any local difference, under a healthy status.
+/// Its files are set aside separately from ordinary local differences.
 #[test]
 fn an_import_that_was_given_up_is_a_lost_import() {
     let mut pair = Pair::new();
@@ -368,7 +367,6 @@ fn a_standby_that_lags_too_far_compares_all_files() {
     assert_equal(&pair.path(""), &pair.standby.path, &"the lag");
 }
 
-/// Regression: each machine read all files again.
 #[test]
 fn a_revert_reads_only_the_files_that_it_changes() {
     let steps = [1, 40].map(|blocks| {
@@ -419,7 +417,7 @@ fn a_file_that_moves_between_unwatched_directories_is_in_each_cut() {
     }
 }
 
-/// Regression: a cut that never came to rest stored the deletion of a file without its new name.
+/// Even a cut that never comes to rest must not store the deletion of a file without its new name.
 #[test]
 fn files_that_keep_moving_between_unwatched_directories_are_in_each_cut() {
     const FILES: usize = 500;
@@ -494,7 +492,7 @@ fn a_mapping_in_an_unwatched_directory_is_found_or_reported() {
     }
 }
 
-/// Regression: each directory of `--files` took up to 95 %, so the app couldn't get a watch.
+/// All directories of `--files` together take at most 95 %, which leaves watches for the app.
 #[test]
 fn directories_share_the_limit_on_watches() {
     let mut pair = with_directories(70);
@@ -508,7 +506,7 @@ fn directories_share_the_limit_on_watches() {
     assert!(2 * 71 - unwatched <= 95, "{unwatched}");
 }
 
-/// Regression: it had none to evict, so a cut could miss the new name of a file.
+/// A cut needs watches that it can evict, so that it finds the new name of a moved file.
 #[test]
 fn a_directory_gets_some_watches_although_another_has_taken_all() {
     let mut pair = with_directories(210);

@@ -282,7 +282,7 @@ pub(crate) fn unpack(data_dir: &Path, libc: Libc) -> anyhow::Result<PathBuf> {
 mod tests {
     use super::*;
 
-    /// Regression: an app with another C library was told to name a writable directory.
+    /// A writable directory doesn't help an app whose C library has no extension in this build.
     #[test]
     fn a_missing_extension_is_not_blamed_on_a_directory() {
         let dir = tempfile::tempdir().unwrap();

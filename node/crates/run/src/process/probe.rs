@@ -176,7 +176,7 @@ mod tests {
     use std::os::fd::AsRawFd as _;
     use tokio::net::TcpListener;
 
-    /// Regression: an app that listened only with IPv6 was healthy, while the proxy couldn't reach it.
+    /// The proxy can't reach an app that listens only on IPv6 at an IPv4 address.
     #[tokio::test]
     async fn a_socket_for_only_ipv6_does_not_count_for_ipv4() {
         // A machine without IPv6 has no such app.

@@ -123,7 +123,7 @@ mod tests {
         assert_eq!(stopped.orphan_signal(STOP_TIMEOUT, true), Some(Signal::SIGINT));
     }
 
-    /// Regression: after a reload, a move ended the runner, and with it the node.
+    /// A move after a reload must not end the runner, and with it the node.
     #[test]
     fn a_signal_that_the_app_survives_until_sigterm_is_not_a_stop_request() {
         for (signal, is_request) in
@@ -136,7 +136,7 @@ mod tests {
         }
     }
 
-    /// Regression: Gunicorn and others reload on SIGHUP. If one failed days later, it wasn't restarted.
+    /// Gunicorn and others reload on SIGHUP, and must still be restarted if they fail later.
     #[tokio::test(start_paused = true)]
     async fn a_hangup_that_the_app_survives_is_not_a_stop_request() {
         let mut state = InstanceState::default();

@@ -398,7 +398,6 @@ mod tests {
         assert_eq!(again.query_row("PRAGMA integrity_check", [], |r| r.get(0)), Ok("ok".to_owned()));
     }
 
-    /// Regression: each of these cases produced a dump that could not be restored, or that silently lost data.
     #[test]
     fn unusual_schemas_and_texts_round_trip() {
         let from = Connection::open_in_memory().unwrap();
@@ -426,7 +425,6 @@ mod tests {
         assert!(!sql.contains(&b'\r'));
     }
 
-    /// Regression: the script had the table, but none of its rows.
     #[test]
     fn a_dump_of_a_full_text_table_includes_its_shadow_tables() {
         let from = Connection::open_in_memory().unwrap();

@@ -429,7 +429,7 @@ mod tests {
         rows.query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
     }
 
-    /// Regression: a truncated dump replaced a valid database.
+    /// A truncated dump must not replace a valid database.
     #[test]
     fn a_script_that_is_cut_off_within_a_transaction_is_refused() {
         let dump = "PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\nINSERT INTO t VALUES('a');\nCOMMIT;\n";
@@ -439,7 +439,7 @@ mod tests {
         assert!(rows_after("SAVEPOINT s; INSERT INTO t VALUES('a')").unwrap_err().contains("line 1"));
     }
 
-    /// Regression: a script with CR line endings loaded without an error, but had no effect.
+    /// A lone CR doesn't end an SQL comment, so a script that such a comment would swallow is refused.
     #[test]
     fn line_ends_of_old_macs_hide_nothing() {
         assert_eq!(rows_after("INSERT INTO t\rVALUES(1);\rINSERT INTO t VALUES(2);\r").unwrap(), ["1", "2"]);

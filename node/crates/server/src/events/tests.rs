@@ -150,7 +150,6 @@ fn a_job_that_keeps_failing_is_reported_once_an_hour() {
     assert_eq!((cluster.sent.len(), cluster.story().len()), (3, 3));
 }
 
-/// Regression: the sender took the age of another node's events from its own clock.
 #[test]
 fn failovers_are_sent_and_damped_whatever_the_senders_clock_says() {
     const HOURS: i64 = 7_200_000;
@@ -172,7 +171,7 @@ fn failovers_are_sent_and_damped_whatever_the_senders_clock_says() {
     }
 }
 
-/// Regression: the isolated node's message was delivered last, and the failover was announced again.
+/// The isolated node's message is delivered last, and knows nothing of the failover.
 #[test]
 fn a_late_message_from_an_isolated_node_repeats_no_failover() {
     let (mut majority, mut isolated) = (Cluster::new(), Cluster::new());
@@ -187,7 +186,6 @@ fn a_late_message_from_an_isolated_node_repeats_no_failover() {
     assert_eq!(majority.sent, ["an app has failed over", "the cluster is degraded"]);
 }
 
-/// Regression: it was a move, whose reason was "its command was stopped", and nobody was notified.
 #[test]
 fn a_killed_machine_that_returns_at_once_is_a_failover() {
     let mut cluster = Cluster::new();
@@ -212,7 +210,6 @@ fn a_revert_is_no_failover() {
     assert!(cluster.sent.is_empty(), "{:?}", cluster.sent);
 }
 
-/// Regression: the reason was "its command was stopped".
 #[test]
 fn a_removal_explains_why_an_app_has_left() {
     let mut cluster = Cluster::new();
@@ -306,7 +303,7 @@ fn a_crash_loop_is_a_few_events_and_one_message() {
     assert_eq!(cluster.sent, ["the cluster is degraded"]);
 }
 
-/// Regression: with standbys, the loop was over its limit before the leader had seen any failure.
+/// With standbys, the loop can exceed its limit before the leader has seen any failure.
 #[test]
 fn a_quick_crash_loop_shows_its_cause() {
     let mut cluster = Cluster::new();
@@ -318,7 +315,7 @@ fn a_quick_crash_loop_shows_its_cause() {
     assert_eq!(causes, 3, "{:#?}", cluster.story());
 }
 
-/// Regression: the end of the loop was reported as a failover, and a real one during the loop not at all.
+/// The start that ends the loop isn't a failover.
 #[test]
 fn only_a_lost_machine_is_a_failover_during_a_crash_loop() {
     let looping = || {
@@ -346,7 +343,7 @@ fn only_a_lost_machine_is_a_failover_during_a_crash_loop() {
     assert_eq!(cluster.story().last().unwrap(), failover);
 }
 
-/// Regression: after a move to the node that had the app, the next failover counted as requested.
+/// After a move to the node that already has the app, the next failover doesn't count as requested.
 #[test]
 fn a_move_explains_only_its_own_route() {
     let mut cluster = Cluster::new();
@@ -373,7 +370,7 @@ fn a_move_explains_only_its_own_route() {
     );
 }
 
-/// Regression: a failover that was still to be reported took the headline of the recovery.
+/// This holds even if a failover is still waiting to be reported.
 #[test]
 fn a_recovery_has_its_own_headline() {
     let mut cluster = Cluster::new();
@@ -399,7 +396,7 @@ fn a_flapping_fault_is_damped() {
     assert_eq!(cluster.sent.last(), Some(&"the cluster has recovered"));
 }
 
-/// Regression: while another fault was flapping, "app is down" waited for minutes.
+/// An app's outage is sent promptly even while another fault is flapping.
 #[test]
 fn a_new_fault_is_not_damped() {
     for has_quorum in [true, false] {

@@ -519,7 +519,7 @@ mod tests {
         assert_eq!(read(&mut Tail::new(a, 60)).1, TailItem::Ended(EndReason::Dropped(61)));
     }
 
-    /// Regression: the feed kept writing to deleted files, which readers couldn't open.
+    /// The writer must not keep writing to deleted files, which readers can't open.
     #[test]
     fn removed_files_end_the_feed_with_a_gap() {
         let dir = tempfile::tempdir().unwrap();
@@ -552,7 +552,6 @@ mod tests {
         assert_eq!(read(&mut Tail::new(log, 8)), (vec![10], TailItem::Wait));
     }
 
-    /// Regression: status and metrics omitted a feed and its gap until the next transaction.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_gap_stays_counted_while_the_database_is_idle() {
         let dir = tempfile::tempdir().unwrap();
@@ -573,7 +572,7 @@ mod tests {
         assert_eq!(status(), [(1, None)]);
     }
 
-    /// Regression: if the next file was missing, a reader waited forever as if there were no more changes.
+    /// A reader learns that those changes are gone, and can continue after them.
     #[test]
     fn changes_up_to_a_missing_or_corrupt_file_are_discarded() {
         type Fault = fn(&Path, &Path);
@@ -601,7 +600,7 @@ mod tests {
         }
     }
 
-    /// Regression: all changes were removed at once, including those that a reader was about to read.
+    /// A reader that keeps up misses no change.
     #[test]
     fn a_nearly_full_disk_keeps_the_last_changes() {
         let dir = tempfile::tempdir().unwrap();

@@ -209,7 +209,7 @@ fn a_rename_differs_from_a_drop_and_an_addition() {
     assert_eq!((ops(&replaced), &replaced[0]["renamed_from"]), (vec!["SCHEMA"; 2], &Value::Null));
 }
 
-/// Regression: the rows were skipped, as their stored bytes were unchanged.
+/// The rows change although their stored bytes stay the same.
 #[test]
 fn a_rebuild_that_fills_null_ids_changes_rows() {
     for (old, expected) in

@@ -227,7 +227,7 @@ mod tests {
         }
     }
 
-    /// Regression: the advice led to commits that the rest of a recovery overwrote.
+    /// The rest of a recovery would overwrite the app's commits.
     #[test]
     fn starting_an_app_is_not_advised_while_the_archive_may_be_ahead() {
         let is_advised = |state, complete_until, foreign| {

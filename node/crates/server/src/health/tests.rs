@@ -62,7 +62,6 @@ fn only_able_voters_count_towards_the_tolerated_failures() {
     }
 }
 
-/// Regression: the status was healthy with 12 MB of 1.5 GB free, and on a certificate's last day.
 #[test]
 fn a_filling_disk_and_an_expiring_certificate_are_warnings() {
     let disk = |free: u64, total: u64| json!({ "free_bytes": free << 20, "total_bytes": total << 20 });
@@ -150,7 +149,7 @@ fn the_advice_for_a_sole_voter_names_its_peers_disk() {
     }
 }
 
-/// Regression: a former leader's error was reported as if the sole voter didn't upload either.
+/// A former leader's error doesn't mean that the sole voter's uploads fail too.
 #[test]
 fn commits_lack_the_archive_only_if_it_fails_on_the_sole_voter() {
     let view = RaftView { intended_voters: 2, intended_ids: [1, 2].into(), ..confirmed() };
@@ -166,7 +165,7 @@ fn commits_lack_the_archive_only_if_it_fails_on_the_sole_voter() {
     }
 }
 
-/// Regression: an app on such a leader paused for seconds, and the status said nothing.
+/// A slow disk on the leader can pause an app for seconds.
 #[test]
 fn a_slow_disk_gets_a_hint_with_the_way_out() {
     // The app runs on the first of its nodes, and the others stand by.
@@ -187,7 +186,7 @@ fn a_slow_disk_gets_a_hint_with_the_way_out() {
         Vec::from_iter(found.map(|it| format!("{}. {}", it.message, it.advice.unwrap())))
     };
     let hints = |slow: &[usize], app: &[usize]| hints_with(slow, app, ["v1"; 3]);
-    // Regression: the advised move was a deploy.
+    // The advice skips a standby with another release, as a move to it is a deploy.
     assert!(hints_with(&[0], &[0, 1, 2], ["v1", "v2", "v1"])[0].ends_with("--to c`"));
     assert!(hints(&[], &[0, 1]).is_empty());
     let [leader, follower] = hints(&[0, 1], &[0, 1, 2]).try_into().unwrap();
@@ -335,7 +334,6 @@ fn an_app_that_is_down_is_a_fault_and_an_unreplicated_database_a_warning() {
     check(&members, Severity::Warning, "available", 1, "app shop writes databases that aren't replicated");
 }
 
-/// Regression: for its first seconds, the status said that it hadn't passed that check.
 #[test]
 fn an_app_that_passes_its_health_check_is_healthy_before_its_start_ends() {
     let mut members = cluster(3);
@@ -347,7 +345,7 @@ fn an_app_that_passes_its_health_check_is_healthy_before_its_start_ends() {
     check(&members, Severity::Ok, "available", 1, "healthy");
 }
 
-/// Regression: a rolling restart went on to the last machine, as `quire status` exited 0.
+/// A rolling restart relies on the exit code of `quire status` to stop before the last machine.
 #[test]
 fn an_app_without_a_standby_or_that_restarts_after_a_failure_is_degraded() {
     use super::apps;
@@ -361,7 +359,7 @@ fn an_app_without_a_standby_or_that_restarts_after_a_failure_is_degraded() {
     assert!(apps::is_degraded(&AppStatus { recent_failures: 1, ..starting }));
 }
 
-/// Regression: each of these stopped a rolling upgrade for good.
+/// A degraded status stops a rolling upgrade, so these faults must not cause one.
 #[test]
 fn files_only_warn_of_pipes_and_of_what_an_upgrade_fixes() {
     use super::apps::is_degraded;
@@ -471,7 +469,7 @@ fn lags_and_roles_are_derived() {
     assert_eq!(list(&confirmed(), &without(members, &[1])).nodes[1].role(), "learner");
 }
 
-/// Regression: the status advised a replacement, which waits for a quorum for ever.
+/// A replacement can't finish without a quorum.
 #[test]
 fn nodes_are_replaced_only_with_a_quorum() {
     let advises_replacing = |view: &RaftView, down: &[usize]| {
@@ -590,7 +588,7 @@ fn assert_hint(verdict: super::HealthVerdict, cause: &str) {
     assert!(verdict.findings.iter().any(|finding| json!(finding.cause) == cause), "{cause}: {verdict:#?}");
 }
 
-/// Regression: each of these replaced the first line, so the loop after a reboot never ended.
+/// A script that waits for a healthy status after a reboot reads the first line, so no hint may replace it.
 #[test]
 fn advice_follows_below_a_healthy_first_line() {
     for cause in [

@@ -555,7 +555,7 @@ mod tests {
         assert!(!attach_stop(&shared, &stop));
     }
 
-    /// Regression: a slow client got a part of its rows, followed by a clean end.
+    /// A slow client must be able to tell a part of its rows from the complete result.
     #[tokio::test]
     async fn truncated_results_end_with_an_error() {
         for is_complete in [true, false] {

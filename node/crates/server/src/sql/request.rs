@@ -314,7 +314,7 @@ mod tests {
         assert_eq!(both[1].params.count(), 1);
     }
 
-    /// Regression: some 17-digit numbers were parsed as an adjacent floating-point value.
+    /// A number with 17 digits must not be parsed as an adjacent floating-point value.
     #[test]
     fn numbers_are_read_to_the_last_digit() {
         for number in [1.596_291_052_516_957_6e41, 1.795_198_493_216_395, f64::MIN_POSITIVE, f64::MAX, 0.1] {
@@ -322,7 +322,7 @@ mod tests {
         }
     }
 
-    /// Regression: `9e999` appeared in results but was rejected as a parameter; `-0` became a REAL.
+    /// `9e999` can appear in results, so it is valid as a parameter too. `-0` is an INTEGER.
     #[test]
     fn numbers_are_those_of_sql() {
         for (text, value) in [
@@ -455,7 +455,6 @@ mod tests {
         assert!(parse_json(statements.as_bytes()).is_err());
     }
 
-    /// Regression: each parameter took 56 bytes.
     #[test]
     fn parameters_take_no_more_memory_than_their_json() {
         let body = format!("[[\"x\"{}]]", r#",1,-1,1.5,null,"a",[]"#.repeat(5000));

@@ -75,8 +75,7 @@ fn writes() {
     }
 }
 
-/// Regression: a text of 400,000 short statements blocked other writers for minutes past its deadline. SQLite
-/// checks the clock only within a statement, and each took longer the more text followed it.
+/// SQLite checks the clock only within a statement, so a text of many short statements needs checks between them.
 #[test]
 fn a_long_text_is_interrupted_at_its_deadline() {
     let fixture = Fixture::new();
@@ -165,7 +164,7 @@ fn values_as_columns_declare_them() {
     assert_eq!(fixture.run(Kind::Query, array, r#"["SELECT b FROM t LIMIT 1"]"#), expected);
 }
 
-/// Regression: the JSON parsers of Go and Rust rejected any response with the number 9e999.
+/// The JSON parsers of Go and Rust reject the number 9e999.
 #[test]
 fn infinity_is_a_text_unless_values_are_wanted_exactly() {
     let fixture = Fixture::new();
@@ -214,7 +213,6 @@ fn several_statements_in_one_text() {
     assert!(refused.contains("transactions can't be begun"), "{refused}");
 }
 
-/// Regression: BEGIN was refused, so the changes before the ROLLBACK were kept.
 #[test]
 fn a_request_can_roll_back_its_own_transaction() {
     let fixture = Fixture::new();
@@ -266,7 +264,7 @@ fn oversized_results_are_an_error() {
     assert!(response.len() < 2 << 20);
 }
 
-/// Regression: the failed text's changes stayed in the transaction, and committed with it.
+/// The failed text's changes are still in the transaction, and must not commit with it.
 #[test]
 fn a_text_whose_rollback_fails_aborts_the_transaction() {
     use rusqlite::hooks::{AuthAction, AuthContext, Authorization, TransactionOperation};

@@ -19,7 +19,7 @@ impl Fixture {
     }
 }
 
-/// Regression: a snapshot skipped the entry, and the node never admitted a writer again.
+/// A snapshot can skip the entry, and the node must still admit writers afterwards.
 #[test]
 fn a_proposal_whose_entry_never_arrives_is_settled_once_and_reported_until_then() {
     for (piece, part) in [(PendingPiece::Part(0), Some(0)), (commit(), None)] {
@@ -44,7 +44,7 @@ fn a_proposal_whose_entry_never_arrives_is_settled_once_and_reported_until_then(
     }
 }
 
-/// Regression: the request of a part failed after the log had accepted that part, which ended the next piece.
+/// The request of a part can fail after the log has accepted that part.
 #[test]
 fn a_late_failure_of_one_piece_does_not_settle_the_next() {
     let mut node = Fixture::new(false);
@@ -101,7 +101,7 @@ fn an_open_transaction_is_reported_only_after_it_has_lost_its_lease() {
     assert_eq!(node.blocked_reason(), None);
 }
 
-/// Regression: after a restart, the node kept taking leases that it couldn't use, and other nodes' writers starved.
+/// A restarted node can't use a lease until that app is done, and the writers of other nodes must not starve meanwhile.
 #[test]
 fn no_lease_is_kept_while_an_unknown_app_blocks_the_replica() {
     let mut node = Fixture::new(false);

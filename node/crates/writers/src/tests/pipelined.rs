@@ -425,7 +425,7 @@ fn a_turn_does_not_cover_the_commit_of_another_lease() {
     assert_eq!(node.step(|path| path.covered_commits(1, base)), CoveredCommits { until: 1, chained: vec![] });
 }
 
-/// Regression: a chain that its node couldn't publish kept the lease, and so blocked the writers of all nodes.
+/// A node that can't publish must not block the writers of all other nodes.
 #[test]
 fn a_decided_chain_keeps_no_lease_while_it_waits_to_be_published() {
     let mut node = Fixture::new(false);
@@ -455,7 +455,7 @@ fn no_turn_is_granted_and_no_lease_requested_while_an_app_blocks_the_applier() {
     turn(next);
 }
 
-/// Regression: a short transaction was refused for the time that earlier turns had taken.
+/// The time that earlier turns have taken doesn't count against a transaction.
 #[test]
 fn the_lease_timeout_applies_to_each_turn() {
     const LIMIT: Duration = Duration::from_secs(1);
@@ -548,7 +548,7 @@ fn a_writer_without_a_timeout_waits_for_the_reacquired_lease_but_not_forever() {
     }
 }
 
-/// Regression: the lease that the pipeline had requested for its waiting sessions ended its own chain.
+/// The lease that the pipeline requests for its waiting sessions must not end its own chain.
 #[test]
 fn a_waiting_session_does_not_overtake_the_chain_under_a_new_leader() {
     let (mut node, mut chain) = Fixture::with_chain(1);

@@ -65,7 +65,6 @@ impl Site {
     }
 }
 
-/// Regression: a migration on a standby did nothing, and the new release then served on the old schema.
 #[test]
 fn the_release_command_runs_before_the_first_start_of_a_release() {
     if !have_app() {
@@ -114,7 +113,8 @@ fn a_link_that_is_switched_during_the_release_command_waits_for_the_next_start()
     assert_eq!(site.migrations(), "v1,v2");
 }
 
-/// Regression: Gunicorn followed `PWD` into the new release, and a scheduled job ran there, before its migration.
+/// Before a release is migrated, jobs run in the app's current one. `PWD` names the resolved directory, as Gunicorn follows
+/// that variable.
 #[test]
 fn with_a_release_command_nothing_enters_a_release_before_its_app() {
     if !have_app() {
@@ -132,7 +132,7 @@ fn with_a_release_command_nothing_enters_a_release_before_its_app() {
     assert_eq!(fs::read_to_string(site.file(1, "job")).unwrap(), "v1\n");
 }
 
-/// Regression: bad variables broke the worker before the move, which then took it for one that was already failing.
+/// New variables reach a worker only with a move, so a failure that they cause fails that move.
 #[test]
 fn a_worker_restarts_with_the_variables_that_it_had_beside_its_app() {
     if !have_app() {
@@ -149,7 +149,6 @@ fn a_worker_restarts_with_the_variables_that_it_had_beside_its_app() {
     assert!(error.contains("its worker web.mail has failed"), "{error}");
 }
 
-/// Regression: all releases had one id, so no further migration ran.
 #[test]
 fn releases_may_have_the_same_name_and_each_move_runs_the_command() {
     if !have_app() {
@@ -165,7 +164,7 @@ fn releases_may_have_the_same_name_and_each_move_runs_the_command() {
     assert_eq!(site.migrations(), "v1,v1,v1");
 }
 
-/// Regression: the new release's path was taken for another app's, unless the releases were in one directory.
+/// The database's path in the new release belongs to the same app, even if the releases are in different directories.
 #[test]
 fn a_runner_that_starts_in_a_new_release_keeps_its_database() {
     if !have_app() {
@@ -195,7 +194,6 @@ fn without_a_release_the_command_runs_before_each_start() {
     site.wait_text(1, "log", "command\napp\ncommand\napp");
 }
 
-/// Regression: the move succeeded, and the worker then crash-looped.
 #[test]
 fn a_move_goes_back_if_a_worker_fails() {
     if !have_app() {
@@ -220,7 +218,7 @@ fn a_move_goes_back_if_a_worker_fails() {
     site.wait_text(2, "worker", "v3");
 }
 
-/// Regression: it ran the new release before the migration. If it failed there, the move excused it as already failing.
+/// A worker must not enter a new release before its app does, as the migration may not have run yet.
 #[test]
 fn a_worker_restarts_in_the_release_of_its_app() {
     if !have_app() {
@@ -247,7 +245,7 @@ fn a_worker_restarts_in_the_release_of_its_app() {
     site.wait_text(2, "worker", "v3");
 }
 
-/// Regression: it took the app back to the first release, and exited 0.
+/// The second move deploys the newest release, and doesn't count as a return to the first.
 #[test]
 fn a_move_while_the_last_one_waits_for_its_workers_is_the_next_deploy() {
     if !have_app() {
@@ -264,7 +262,6 @@ fn a_move_while_the_last_one_waits_for_its_workers_is_the_next_deploy() {
     });
 }
 
-/// Regression: the standby that asked first got the app, with an old release or an old secret.
 #[test]
 fn a_failover_prefers_the_release_and_the_variables_that_ran_last() {
     if !have_app() {
@@ -320,7 +317,7 @@ fn a_rolling_update_takes_one_move_and_an_old_machine_moves_nothing() {
     assert_eq!(site.all_starts(), before + 1);
 }
 
-/// Regression: each standby passed its probes without having run its image, until the app was down.
+/// A standby with a new image passes its probes only once it has run that image.
 #[test]
 fn a_broken_release_passes_no_probe_and_is_tried_once() {
     if !have_app() {
@@ -358,7 +355,6 @@ fn a_broken_release_passes_no_probe_and_is_tried_once() {
     assert!(get(&site.listen(3), "/").body.starts_with("2 "));
 }
 
-/// Regression: the app was down for 5 minutes, and the status exited 0.
 #[test]
 fn a_release_that_never_responds_fails_the_status_and_its_trial() {
     if !have_app() {
@@ -396,7 +392,7 @@ fn a_release_that_never_responds_fails_the_status_and_its_trial() {
     site.wait_probes(2);
 }
 
-/// Regression: the pause counted from the app's last exit there, so the status exited 0.
+/// The move's duration counts from its beginning, even if the old machine's command and node restart meanwhile.
 #[test]
 fn a_hung_release_fails_the_status_after_the_old_machine_and_the_leader_have_changed() {
     if !have_app() {
@@ -417,7 +413,7 @@ fn a_hung_release_fails_the_status_after_the_old_machine_and_the_leader_have_cha
     site.expect("degraded", "its move has taken over 30s", json!({ "moving_to": "2" }));
 }
 
-/// Regression: the app was still starting on a standby, so the new release got only the shortest timeout.
+/// The new release gets enough time for its slow start, even while the app is still starting on a standby.
 #[test]
 fn a_slow_app_is_updated_on_its_active_machine() {
     if !have_app() {
@@ -444,7 +440,7 @@ fn a_slow_app_is_updated_on_its_active_machine() {
     update(&mut site, "v3", "65");
 }
 
-/// Regression: its health checks timed out behind those requests, and the app returned to the old release.
+/// Health checks that time out behind those requests must not send the app back to the old release.
 #[test]
 fn a_release_may_take_long_for_the_requests_that_have_waited_for_its_migration() {
     if !have_app() {

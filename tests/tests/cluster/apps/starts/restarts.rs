@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Regression: each start was stopped during its warm-up, which then began again on a standby.
+/// The start isn't stopped during its warm-up, even if a standby is ready.
 #[test]
 fn a_release_that_has_warmed_up_with_errors_may_do_so_again() {
     if !have_app() {
@@ -27,7 +27,7 @@ fn a_release_that_has_warmed_up_with_errors_may_do_so_again() {
     assert_eq!(site.starts_on(2), 0);
 }
 
-/// Regression: after a migration, the app kept failing on a machine that could run what was deployed.
+/// The kept release may not work after a migration, so its machine falls back on the deployed one.
 #[test]
 fn a_kept_release_that_fails_to_start_is_given_up() {
     if !have_app() {
@@ -46,7 +46,7 @@ fn a_kept_release_that_fails_to_start_is_given_up() {
     }
 }
 
-/// Regression: a hook that removes a stale lock didn't run.
+/// The app may depend on a hook before each start, for example to remove a stale lock.
 #[test]
 fn hooks_run_around_a_restart_beside_a_worker() {
     let mut site = Site::new(1);
@@ -61,7 +61,6 @@ fn hooks_run_around_a_restart_beside_a_worker() {
     site.wait_text(1, "events", "active\nstart\nstandby\nactive\nstart");
 }
 
-/// Regression: for five minutes, the status only warned of an app that served nothing.
 #[test]
 fn a_start_that_hangs_fails_the_status_unless_it_is_the_first() {
     if !have_app() {
@@ -91,7 +90,7 @@ fn a_start_that_hangs_fails_the_status_unless_it_is_the_first() {
     site.expect("ok", "", json!({ "since": app["since"] }));
 }
 
-/// Regression: its start never passed, so it was never restarted.
+/// The app hangs before its start has passed.
 #[test]
 fn an_app_that_hangs_after_its_first_response_is_restarted() {
     const APP: &str = "

@@ -131,7 +131,7 @@ fn a_failed_move_returns_to_its_release() {
     }
 }
 
-/// Regression: a release that responds with errors got the requests that had waited for its move.
+/// Even while the leader is silent, the requests that wait for a move don't reach a release that responds with errors.
 #[test]
 fn a_move_outlasts_a_silent_leader() {
     let faults = &[Action::Deploy, Action::MissLeader];
@@ -212,7 +212,6 @@ fn an_app_that_is_broken_everywhere_comes_to_rest() {
     }
 }
 
-/// Regression: it went from node to node for ever.
 #[test]
 fn an_app_without_a_health_check_that_starts_nowhere_comes_to_rest() {
     let mut crashing = scenario([Defect::Crashes; NODES], false, 0, true);

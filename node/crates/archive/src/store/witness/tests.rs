@@ -238,7 +238,7 @@ async fn a_store_with_a_rate_limit_passes() {
     }
 }
 
-/// Regression: if all racers met an unfinished write, the store was unfit until the node restarted.
+/// All racers can conflict with an unfinished write, which says nothing about whether the store is fit.
 #[tokio::test(start_paused = true)]
 async fn a_conflict_is_neither_an_existing_object_nor_an_unfit_store() {
     let (_, [node, _]) = pair(Some(Defect::Conflicts));

@@ -422,7 +422,6 @@ mod tests {
     use crate::db::database::regressions::{created, dispatch_at, install_with, pages};
     use crate::db::storage::incoming::incoming_path;
 
-    /// Regression: the checkpoint failed, which raised an alert.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn work_that_a_drop_overtakes_logs_no_warning() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Regression tests for opening a database, installing a state, and falling behind.
+//! Tests of opening a database, installing a state, and falling behind.
 
 use super::{Database, scrub};
 use crate::db::DbError;

@@ -392,7 +392,7 @@ mod tests {
         }
     }
 
-    /// Regression: the next writer's long transaction counted as the one that had ended.
+    /// The next writer's long transaction doesn't count against the app that held the lock before it.
     #[tokio::test(start_paused = true)]
     async fn an_app_without_a_lease_is_reported_only_while_it_holds_the_gate_lock() {
         let dir = tempfile::tempdir().unwrap();
@@ -418,7 +418,7 @@ mod tests {
         assert!(!is_blocked_later().await);
     }
 
-    /// Regression: a pipelined writer got its turn, and then waited for a commit that the node couldn't publish.
+    /// A pipelined writer must not get its turn while an app's lock keeps the node from publishing its commit.
     #[tokio::test]
     async fn an_apps_gate_lock_is_seen_while_the_node_uses_its_files() {
         let dir = tempfile::tempdir().unwrap();

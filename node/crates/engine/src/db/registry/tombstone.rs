@@ -145,7 +145,7 @@ fn remove_files(database: &Path) {
 mod tests {
     use super::*;
 
-    /// Regression: the file was deleted or left in place, depending on the manifest's age.
+    /// This holds whether or not the manifest still names the database.
     #[test]
     fn a_file_at_a_dropped_databases_path_is_moved_aside() {
         for named in [BTreeSet::new(), [DbId(7)].into()] {

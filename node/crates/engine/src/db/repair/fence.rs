@@ -61,7 +61,8 @@ impl Fence {
 mod tests {
     use super::*;
 
-    /// Regression: with all replicas fenced, the text doubled with each attempt, until no status fitted into a response.
+    /// With all replicas fenced, each repair attempt quotes the reasons of the others, and the status must still fit into a
+    /// response.
     #[test]
     fn a_reason_that_quotes_itself_stays_short() {
         let mut fence = Fence::from("its files are gone");

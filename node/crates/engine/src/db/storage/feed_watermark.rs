@@ -124,7 +124,6 @@ mod tests {
         assert!(watermark.wait(8, brief).await);
     }
 
-    /// Regression: while the feed lagged for a minute, writers were blocked for a fifth of that time.
     #[tokio::test(start_paused = true)]
     async fn writers_wait_once_for_a_feed_that_is_behind() {
         let watermark = FeedWatermark::new(vec!["app".into()]);

@@ -269,7 +269,8 @@ mod tests {
         }
     }
 
-    /// Regression: the full checkpoint failed on the lock of a background checkpoint, which was always running.
+    /// A full checkpoint needs the lock that a background checkpoint holds, so it waits for that one to end and then goes
+    /// first.
     #[test]
     fn background_checkpoints_do_not_starve_a_full_checkpoint() {
         let mut policy = Policy::new();
@@ -283,7 +284,7 @@ mod tests {
         assert_eq!(policy.poll(LIMIT + 10, 11), Some(Full));
     }
 
-    /// Regression: only time allowed another attempt, so faster writers got a longer WAL.
+    /// Growth allows another attempt so that faster writers don't get a longer WAL.
     #[test]
     fn a_full_checkpoint_is_repeated_after_growth_a_restart_or_an_interval() {
         let mut policy = Policy::new();

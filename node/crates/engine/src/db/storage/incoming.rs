@@ -464,7 +464,7 @@ mod tests {
         }
     }
 
-    /// Regression: the file was truncated at a seal offset within the header, which left the header without a version.
+    /// Truncating the file at such an offset would destroy the header.
     #[test]
     fn a_seal_offset_within_the_header_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
@@ -480,8 +480,8 @@ mod tests {
         }
     }
 
-    /// Regression: the seal was truncated while the header still pointed to it. After a crash in between, the file
-    /// counted as corrupt, and the database was fenced.
+    /// The header must stop pointing to the seal before the seal is truncated, so that a crash in between leaves a valid
+    /// file.
     #[test]
     fn a_crash_while_reopening_a_sealed_file_leaves_it_unsealed() {
         let dir = tempfile::tempdir().unwrap();

@@ -170,8 +170,7 @@ mod tests {
     use super::*;
     use quire_vfs::format::wal_index::{REGION_SIZE, Region, is_copied};
     use std::sync::atomic::AtomicU32;
-    /// Regression: a torn wal-index header counted as a complete checkpoint, so pages that were only in the WAL counted
-    /// as durable.
+    /// A torn wal-index header proves nothing, and pages that are only in the WAL must not count as durable.
     #[test]
     fn a_checkpoint_beside_a_writer_that_publishes_is_not_taken_for_complete() {
         let region: Box<Region> = Box::new([const { AtomicU32::new(0) }; REGION_SIZE / 4]);

@@ -580,8 +580,7 @@ mod tests {
         }
     }
 
-    /// Regression: after a power cut during a database's creation, the node found an empty side file and exited at each
-    /// start.
+    /// A power cut during a database's creation must not leave a side file that keeps the node from starting.
     #[test]
     fn a_side_file_is_created_atomically() {
         let dir = tempfile::tempdir().unwrap();

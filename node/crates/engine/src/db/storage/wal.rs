@@ -469,7 +469,6 @@ fn random() -> u32 {
 mod tests {
     use super::*;
 
-    /// Regression: a frame that couldn't be read counted as intact, and was never examined again.
     #[test]
     fn an_unreadable_frame_header_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
@@ -484,7 +483,7 @@ mod tests {
         assert!(matches!(wal.first_without_checksum(&header), Err(DbError::Io { .. })));
     }
 
-    /// Regression: on a stalled disk, such an update blocked Raft's thread, and so the whole node.
+    /// On a stalled disk, updating the access time blocks Raft's thread, and with it the whole node.
     #[test]
     fn a_read_does_not_update_the_access_time() {
         let dir = tempfile::tempdir().unwrap();

@@ -287,7 +287,7 @@ mod tests {
         }
     }
 
-    /// Regression: a script of the same name erased the failure of a standby, and a duplicate left one behind.
+    /// A script of the same name doesn't erase a command's failure, and a duplicate that exits records none.
     #[test]
     fn only_its_successor_replaces_a_failed_command() {
         let dir = tempfile::tempdir().unwrap();
@@ -303,7 +303,7 @@ mod tests {
         assert!(!has_failed());
     }
 
-    /// Regression: after a deployment that started the new release first, the app counted as stopped for good.
+    /// A deployment can start the new release before it stops the old one, and the app doesn't count as stopped then.
     #[test]
     fn a_stopped_command_is_missed_unless_its_like_runs_on() {
         for (session, arguments, is_missed) in

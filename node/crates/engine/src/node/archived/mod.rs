@@ -375,7 +375,7 @@ mod tests {
         archive
     }
 
-    /// Regression: `quire service install` accepted an archive that had been writable long ago.
+    /// `quire service install` needs to know that the archive is still writable.
     #[test]
     fn only_a_recent_probe_verifies_the_archive() {
         let archive = archive();

@@ -324,7 +324,7 @@ impl ArchiveStatus {
 mod tests {
     use super::*;
 
-    /// Regression: a former archive that the cluster used again was "up to date" before it had the current databases.
+    /// When the cluster returns to a former archive, that archive isn't up to date until it has the current databases.
     #[test]
     fn an_archive_is_not_complete_while_it_lacks_a_snapshot() {
         let mut status = ArchiveStatus { complete_until: Some(7), ..ArchiveStatus::default() };

@@ -112,7 +112,7 @@ mod tests {
         to.receive(from, message.expect("a message"), Instant::now(), &mut Rng::new(1))
     }
 
-    /// Regression: logs were matched by term, so the loser committed its own entry in place of the takeover.
+    /// Both entries have the same term and index, so log matching must compare their leaders too.
     #[test]
     fn a_takeover_replaces_the_entries_of_a_leader_in_the_same_term() {
         let (now, mut rng, first) = (Instant::now(), Rng::new(1), LogPosition::default());

@@ -259,7 +259,6 @@ mod tests {
         }
     }
 
-    /// Regression: each change read the whole catalog.
     #[test]
     fn only_changed_paths_are_read_while_the_log_is_complete() {
         let catalog = catalog("").unwrap();

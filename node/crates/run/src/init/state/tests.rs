@@ -121,7 +121,6 @@ fn trac_gets_its_environment() {
     ]);
 }
 
-/// Regression: nothing named them.
 #[test]
 fn uploads_outside_a_project_with_its_database_are_proposed_or_named() {
     check(&[
@@ -142,7 +141,7 @@ fn uploads_outside_a_project_with_its_database_are_proposed_or_named() {
     ]);
 }
 
-/// Regression: another program's database was proposed, and the writes of a neighbour hid the upload.
+/// Another program's database isn't proposed, and a neighbour's writes don't hide the upload.
 #[test]
 fn the_surroundings_add_no_database_no_log_and_no_other_project() {
     let neighbour =
@@ -153,7 +152,7 @@ fn the_surroundings_add_no_database_no_log_and_no_other_project() {
     ]);
 }
 
-/// Regression: uploads outside the working directory were lost.
+/// Its uploads can be outside the working directory.
 #[test]
 fn shiori_gets_its_directory_in_the_home() {
     let files = "*home/.local/share/shiori/shiori.db +home/.local/share/shiori/archive/2 \
@@ -164,7 +163,7 @@ fn shiori_gets_its_directory_in_the_home() {
     ]);
 }
 
-/// Regression: the key that it only reads was lost.
+/// The key in `config` must be replicated although n8n only reads it.
 #[test]
 fn n8n_gets_its_directory_with_its_key_and_its_packages() {
     let files = "*home/.n8n/database.sqlite <home/.n8n/config home/.n8n/nodes/package.json +home/.n8n/n8nEventLog.log \
@@ -182,7 +181,7 @@ fn wagtail_gets_its_media() {
     check(&[("app", &[], files, "files: media")]);
 }
 
-/// Regression: `tmp` was proposed.
+/// `tmp` and `log` are ignored although the app writes to them.
 #[test]
 fn rails_gets_its_storage() {
     let files = "app/Gemfile app/db/schema.rb <app/config/database.yml <app/config/master.key <app/config/credentials.yml.enc \
@@ -207,7 +206,7 @@ fn a_databases_directory_is_proposed_wherever_it_is() {
     ]);
 }
 
-/// Regression: such a directory was proposed, so a standby undid each deploy under a healthy status.
+/// If code is replicated, a standby undoes each deploy.
 #[test]
 fn a_directory_with_code_at_any_depth_is_not_proposed() {
     for code in [
@@ -263,7 +262,7 @@ fn a_source_that_may_be_data_is_named() {
     ]);
 }
 
-/// Regression: all of `.local` was proposed, and so were a mailbox and a directory with other programs' databases.
+/// These include the rest of `.local`, a mailbox, and a directory with other programs' databases.
 #[test]
 fn other_programs_files_are_never_proposed() {
     let local = "*home/.local/share/shop/shop.db home/.local/bin/tool +home/.local/share/notes/a +home/.npm/_logs/a \
@@ -330,7 +329,6 @@ fn a_release_names_the_directories_that_it_links_to() {
     check(&[("1", &[], files, "files: media; ignore: /T/shared/log/; behind: /T/shared/master.key")]);
 }
 
-/// Regression: neither the file nor a warning had these uploads.
 #[test]
 fn data_beside_the_databases_directory_is_proposed_or_named() {
     let linked = "s/shared/db/a.db s/shared/public/uploads/a s/shared/public/system/a s/shared/public/assets/a.js \
@@ -359,7 +357,7 @@ fn data_beside_the_databases_directory_is_proposed_or_named() {
     ]);
 }
 
-/// Regression: only those beside a database in a directory with code were named.
+/// This holds even if the key isn't beside a database.
 #[test]
 fn a_key_that_is_only_read_is_named() {
     let read = "*app/data/a.db <app/data/jwt.key <app/config/jwt.key <app/instance/hex app/test/old.key <app/config/app.ini";

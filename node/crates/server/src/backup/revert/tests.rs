@@ -1,4 +1,4 @@
-//! Undo and revert on plain SQLite files: regression tests here, random schemas in `model`.
+//! Undo and revert on plain SQLite files: single cases here, random schemas in `model`.
 
 mod collations;
 mod model;

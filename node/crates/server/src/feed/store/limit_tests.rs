@@ -146,8 +146,7 @@ fn the_limit_holds_and_readers_get_all_changes_or_a_refusal() {
     }
 }
 
-/// Regression: transactions that followed each other without a flush went into one file of any size, which the next trim
-/// removed as a whole.
+/// A trim removes whole files, so transactions that follow each other without a flush must not all go into one file.
 #[test]
 fn a_burst_of_large_transactions_keeps_the_last_ones() {
     let (mut site, id) = (Site::new(), DATABASES[0]);
@@ -176,7 +175,7 @@ fn large_rows_get_all_the_room_that_other_changes_leave() {
     assert_eq!((site.read(id, id.0, &["small"]), site.read(other, other.0, &[])), (Ok(()), Ok(())));
 }
 
-/// Regression: old changes kept their half of the limit, so a reader that was up to date lost its place.
+/// Old changes give up their half of the limit so that a reader that is up to date keeps its place.
 #[test]
 fn the_large_rows_of_the_last_transaction_displace_old_changes() {
     let (mut site, id) = (Site::new(), DATABASES[0]);
@@ -188,7 +187,6 @@ fn the_large_rows_of_the_last_transaction_displace_old_changes() {
     assert_eq!(site.read(id, large - 1, &[]), Ok(()));
 }
 
-/// Regression: after a restart, the files of an idle database didn't count until it was used.
 #[test]
 fn the_limit_includes_idle_databases_after_a_restart() {
     let mut site = Site::new();

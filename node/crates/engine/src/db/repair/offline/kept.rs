@@ -235,7 +235,7 @@ mod tests {
         path
     }
 
-    /// Regression: a check that couldn't run counted as passed, so corruption was committed on all nodes.
+    /// The node lacks the app's collations, but must still detect corruption before it commits the file on all nodes.
     #[test]
     fn a_file_with_a_collation_of_the_app_is_checked() {
         let dir = tempfile::tempdir().unwrap();
@@ -260,7 +260,7 @@ mod tests {
         assert_eq!(integrity_check(&database(dir.path(), not_null)).unwrap(), Integrity::Doubtful);
     }
 
-    /// Regression: the repair overwrote a migration that violated a constraint, and kept no copy.
+    /// A migration can violate a constraint, and a repair must not discard its result as corrupt.
     #[test]
     fn a_file_that_only_violates_a_constraint_is_not_corrupt() {
         let dir = tempfile::tempdir().unwrap();

@@ -109,7 +109,7 @@ fn a_change_that_avoids_the_difference_is_accepted() {
     }
 }
 
-/// Regression: the load built the indexes for the node, so the app found only some of its rows.
+/// A load builds indexes with the node's collations. If those differ from the app's, the app can miss rows.
 #[test]
 fn a_dump_loads_only_where_it_gives_what_the_app_had_stored() {
     let load = |script: &str, node: fn(&Connection)| {
@@ -147,7 +147,7 @@ fn the_checksums_of_a_dump_are_stable() {
     crate::golden::files::golden("dump-checksums-1.sql", &script);
 }
 
-/// Regression: the undo of one row blocked the app's writes while it read the whole index.
+/// The check reads the whole index, which must not block the app's writes for the undo of one row.
 #[test]
 fn the_write_lock_is_not_held_while_a_table_is_checked() {
     thread_local!(static COMPARISONS: Cell<usize> = const { Cell::new(0) });
