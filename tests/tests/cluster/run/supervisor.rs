@@ -774,3 +774,36 @@ fn an_already_supervised_program_is_reported() {
         "{output_text}"
     );
 }
+
+/// The supervisor sees no statements, and ends a process only if it has one with `RETURNING`.
+#[test]
+fn a_failed_commit_is_raised_or_ends_a_supervised_app() {
+    if !Program::Python.is_available() {
+        return;
+    }
+    // The keyword reaches the process's memory only once the script has reversed it.
+    let script = "
+import sqlite3
+db = sqlite3.connect('app.db', isolation_level=None, timeout=60)
+db.execute('CREATE TABLE IF NOT EXISTS t(a)')
+insert = 'INSERT INTO t VALUES (zeroblob(?)), (1)'
+try:
+    db.execute(insert, [1500000])
+except sqlite3.OperationalError as error:
+    print(error, flush=True)
+insert += ' 7 GNINRUTER '[::-1]
+print(db.execute(insert, [1]).fetchone()[0], flush=True)
+db.execute(insert, [1500000]).fetchone()
+print('confirmed')
+";
+    let machine = Machine::new();
+    let mut run = machine.quire(&machine.app_dir("app"), &["run", "--supervise", "--db", "app.db"]);
+    run.args(["--max-transaction-mib", "1", "--"]).arg(Program::Python.path()).args(["-c", script]);
+    let output = run.output().unwrap();
+    let logged = refused(&output);
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "database or disk is full\n7\n", "{logged}");
+    assert!(
+        logged.contains("is killed, as it uses RETURNING") && logged.contains("--max-transaction-mib"),
+        "{logged}"
+    );
+}
