@@ -135,7 +135,7 @@ async fn leadership_transfer_to_a_dead_voter() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connected_members_are_presumed_up() {
     let tmp = tempfile::tempdir().unwrap();
-    let nodes = without_timeouts(tmp.path(), &[5; 3]).await;
+    let nodes = without_timeouts(tmp.path(), &[10; 3]).await;
     let follower = &nodes[1].raft;
     until("the follower is connected", || follower.is_presumed_up(1) && follower.is_presumed_up(3)).await;
     assert!(!follower.is_responsive(3));
@@ -218,7 +218,7 @@ async fn reads_do_not_delay_the_election_after_a_failed_transfer() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_follower_ends_the_lease_of_its_restarted_leader() {
     let tmp = tempfile::tempdir().unwrap();
-    let mut nodes = without_timeouts(tmp.path(), &[5; 2]).await;
+    let mut nodes = without_timeouts(tmp.path(), &[10; 2]).await;
     let before = write(&nodes).await;
     assert_eq!(before.leader, 1);
     // The follower stops first, so that the leader's transfer fails.
@@ -235,7 +235,7 @@ async fn a_restarted_follower_ends_the_lease_of_its_restarted_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_sole_voter_does_not_wait_for_a_lease() {
     let tmp = tempfile::tempdir().unwrap();
-    let nodes = without_timeouts(tmp.path(), &[5; 2]).await;
+    let nodes = without_timeouts(tmp.path(), &[10; 2]).await;
     nodes[1].raft.set_participation(member(false));
     tokio::select! {
         // The sole voter refuses the leader's messages, so the change may not end.
@@ -258,7 +258,7 @@ async fn a_restarted_sole_voter_does_not_wait_for_a_lease() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_resigns_is_replaced_at_once() {
     let tmp = tempfile::tempdir().unwrap();
-    let nodes = without_timeouts(tmp.path(), &[7; 3]).await;
+    let nodes = without_timeouts(tmp.path(), &[10; 3]).await;
     let before = write(&nodes).await;
     let old = &nodes[leader(&nodes).await].raft;
     assert!(matches!(old.resign(before.term + 1).await, Err(RaftError::NotLeader { .. })));

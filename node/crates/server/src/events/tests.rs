@@ -29,7 +29,7 @@ impl Cluster {
             json!({
                 "id": n.to_string(), "label": char::from(b'a' + n - 1), "voter": true, "leader": n == 1, "reachable": true,
                 "profile": { "version": "1", "notifies": true },
-                "details": { "ready": true, "has_leader": true, "apps": { "runs": [run] } },
+                "details": { "ready": true, "has_leader": true, "apps": { "version": "1", "runs": [run] } },
             })
         };
         let (records, log, faults, sent) = Default::default();
@@ -202,7 +202,7 @@ fn a_killed_machine_that_returns_at_once_is_a_failover() {
 #[test]
 fn a_revert_is_no_failover() {
     let mut cluster = Cluster::new();
-    let exit = json!({ "time": cluster.millis, "failed": false, "reason": "a revert was requested" });
+    let exit = json!({ "time": cluster.millis, "failed": false, "cause": "revert", "reason": "a revert was requested" });
     cluster.app(2)["exits"] = json!([exit]);
     cluster.start_app(1);
     cluster.run(60);

@@ -276,7 +276,10 @@ fn records_of_version_1_are_served_only_where_they_suffice() {
     let as_version_1 = |record: &FeedRecord| FeedRecord {
         kind: RecordKind::Version1,
         other: String::new(),
-        events: ValueFormat::default().render(&record.events).unwrap().into_owned(),
+        events: match record.kind {
+            RecordKind::View => Vec::new(),
+            _ => ValueFormat::default().render(&record.events).unwrap().into_owned(),
+        },
         ..record.clone()
     };
     let old: Vec<_> = records.iter().map(as_version_1).collect();

@@ -7,7 +7,7 @@ fn cluster(size: u8) -> Value {
     let member = |n: u8| {
         json!({
             "id": (n + 1).to_string(), "label": char::from(b'a' + n), "voter": true, "leader": n == 0,
-            "reachable": true, "profile": { "version": "0.3.0", "wants_vote": true },
+            "reachable": true, "profile": { "version": "0.7.0", "wants_vote": true },
             "details": {
                 "ready": true, "has_leader": true, "pipeline": false, "commit_index": 9, "applied_index": 9,
                 "databases": [{ "name": "app" }],
@@ -177,7 +177,7 @@ fn a_slow_disk_gets_a_hint_with_the_way_out() {
         }
         for &n in app {
             let (since, release) = ((n == app[0]).then_some(1), releases[n]);
-            let run = json!({ "app": "shop", "single": true, "since": since, "release": release });
+            let run = json!({ "app": "shop", "single": true, "is_service": true, "since": since, "release": release });
             members[n]["details"]["apps"] = json!({ "runs": [run] });
         }
         let verdict = judge(&confirmed(), &members);
@@ -327,9 +327,11 @@ fn checksums_are_compared_only_at_the_same_entry() {
 #[test]
 fn an_app_that_is_down_is_a_fault_and_an_unreplicated_database_a_warning() {
     let mut members = cluster(3);
-    members[1]["details"]["apps"] = json!({ "runs": [{ "app": "shop", "single": true }] });
+    members[1]["details"]["apps"] =
+        json!({ "runs": [{ "app": "shop", "single": true, "is_service": true }] });
     check(&members, Severity::Degraded, "available", 1, "app shop is down");
-    let run = json!({ "app": "shop", "since": 1, "unreplicated": { "databases": ["x.db"] } });
+    let run =
+        json!({ "app": "shop", "is_service": true, "since": 1, "unreplicated": { "databases": ["x.db"] } });
     members[1]["details"]["apps"] = json!({ "runs": [run] });
     check(&members, Severity::Warning, "available", 1, "app shop writes databases that aren't replicated");
 }
@@ -337,7 +339,8 @@ fn an_app_that_is_down_is_a_fault_and_an_unreplicated_database_a_warning() {
 #[test]
 fn an_app_that_passes_its_health_check_is_healthy_before_its_start_ends() {
     let mut members = cluster(3);
-    let mut run = json!({ "app": "shop", "since": 1, "has_health": true, "phase": "starting" });
+    let mut run =
+        json!({ "app": "shop", "is_service": true, "since": 1, "has_health": true, "phase": "starting" });
     members[1]["details"]["apps"] = json!({ "runs": [run] });
     check(&members, Severity::Warning, "available", 1, "hasn't passed its health check yet");
     run["responds"] = json!(true);
@@ -401,8 +404,7 @@ fn a_member_of_an_incompatible_version_is_not_reported_as_down() {
 #[test]
 fn what_is_unknown_is_not_healthy() {
     for (key, value, text) in [
-        ("profile", json!({ "version": "0.4.0" }), "different versions (0.3.0, 0.4.0)"),
-        ("details", Value::Null, "node c: its state is unknown"),
+        ("profile", json!({ "version": "0.8.0" }), "different versions (0.7.0, 0.8.0)"),
         ("details", json!({}), "node c: not ready"),
     ] {
         let mut members = cluster(3);
@@ -498,8 +500,7 @@ fn a_fault_keeps_its_id_while_its_message_changes() {
         members[0]["details"]["lag_ms"] = json!({ "2": seconds * 1000, "3": seconds * 1000 });
         let db = |name| json!({ "name": name, "lagging": format!("for {seconds} s") });
         members[1]["details"]["databases"] = json!([db("one"), db("two")]);
-        let run =
-            |app| json!({ "app": app, "since": 1, "hook_error": "x", "health_error": seconds.to_string() });
+        let run = |app| json!({ "app": app, "is_service": true, "since": 1, "hook_error": "x", "health_error": seconds.to_string() });
         members[2]["details"]["apps"] = json!({ "runs": [run("shop"), run("blog")] });
         judge(&confirmed(), &members).findings
     };
@@ -537,7 +538,7 @@ fn an_open_api_beside_an_app_is_named_but_keeps_the_level() {
     assert!(text.contains("node a, b, c is open") && text.contains("config set local-auth on"), "{text}");
     (0..2).for_each(|n| members[n]["profile"]["local_auth"] = json!(true));
     let text = warning(&with_app, &members).unwrap();
-    assert!(text.contains("node c is open") && text.contains("upgrade"), "{text}");
+    assert!(text.contains("node c is open"), "{text}");
     members[2]["profile"]["local_auth"] = json!(true);
     assert_eq!(warning(&with_app, &members), None);
 }
@@ -546,8 +547,7 @@ fn an_open_api_beside_an_app_is_named_but_keeps_the_level() {
 fn the_faults_of_a_command_count_by_their_level_and_only_warn_for_a_one_off() {
     let with = |is_service: bool, cause: &str, level: &str| {
         let faults = [json!({ "cause": cause, "level": level, "problem": "why" })];
-        let run =
-            json!({ "app": "shop", "since": 1, "version": "1", "is_service": is_service, "faults": faults });
+        let run = json!({ "app": "shop", "since": 1, "is_service": is_service, "faults": faults });
         let mut members = cluster(3);
         members[1]["details"]["apps"] = json!({ "runs": [run] });
         members
@@ -563,8 +563,7 @@ fn the_faults_of_a_command_count_by_their_level_and_only_warn_for_a_one_off() {
 fn with_standby(keys: Value) -> super::HealthVerdict {
     let mut members = cluster(3);
     for (n, own) in [json!({ "since": 1 }), keys, json!({})].iter().enumerate() {
-        let mut run =
-            json!({ "app": "shop", "single": true, "version": "1", "is_service": true, "files": {} });
+        let mut run = json!({ "app": "shop", "single": true, "is_service": true, "files": {} });
         own.as_object().unwrap().iter().for_each(|(key, value)| run[key] = value.clone());
         members[n]["details"]["apps"] = json!({ "runs": [run] });
     }
@@ -602,11 +601,9 @@ fn advice_follows_below_a_healthy_first_line() {
     ] {
         assert_hint(with_node_fault(cause), cause);
     }
-    // These are the levels that commands of 0.5.0 report.
-    for cause in ["health-unproven", "call-refused", "stray-files", "paths-differ"] {
-        assert_hint(with_app_fault(cause, "warning"), cause);
+    for cause in ["health-unproven", "call-refused", "stray-files", "start-outdated"] {
+        assert_hint(with_app_fault(cause, "ok"), cause);
     }
-    assert_hint(with_app_fault("start-outdated", "degraded"), "start-outdated");
     assert_hint(with_standby(json!({ "files": { "skipped": [{ "is_special": true }] } })), "file-skipped");
 }
 

@@ -306,7 +306,9 @@ mod tests {
         assert_eq!(results(failed), WriteStatus::Error("no".into()));
         assert_eq!(results(r#"{"results":[],"error":"refused"}"#), WriteStatus::Error("refused".into()));
         let unknown = WriteError::Unknown("gone".into()).to_string();
-        let text = serde_json::json!({ "results": [], "error": unknown }).to_string();
+        let text =
+            serde_json::json!({ "results": [{ "error": unknown, "code": "unknown" }], "error": unknown })
+                .to_string();
         assert_eq!(
             WriteStatus::from(WriteOutcome::Executed(WriteResults::Remote(text.into()))),
             WriteStatus::Unknown(unknown)
