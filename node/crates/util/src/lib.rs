@@ -15,3 +15,4 @@ pub mod name;
 pub mod process;
 pub mod text;
 pub mod user_files;
+pub mod words;
