@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 fn start(released: &Programs) -> TestCluster {
     let mut test = TestCluster::prepare(1, &[]);
@@ -146,7 +146,13 @@ async fn a_member_of_an_older_release_is_reported_and_not_removed_as_dead() {
     test.kill(5);
     test.wait("a removal", || test.node(1).voters().is_some_and(|voters| voters.len() < 5));
     assert_eq!(test.node(1).voters().unwrap(), [1, 2, 3, 4]);
+
+    // Once it is stopped for its upgrade, it has the whole time to return.
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    let stopped = Instant::now();
     refused.shutdown().await;
+    test.wait("its removal", || test.node(1).voters().is_some_and(|voters| voters.len() < 4));
+    assert!(stopped.elapsed() >= Duration::from_secs(10), "removed after {:?}", stopped.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

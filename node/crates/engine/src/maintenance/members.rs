@@ -45,7 +45,9 @@ pub async fn remove_dead(node: Arc<Node>) {
             continue;
         };
         let status = node.raft_status();
-        let unresponsive = status.replication.keys().filter(|id| !node.raft().is_responsive(**id));
+        // The silence of a member that is refused for its version begins only when it stops.
+        let is_silent = |id: NodeId| !node.raft().is_responsive(id) && !node.raft().is_incompatible(id);
+        let unresponsive = status.replication.keys().filter(|id| is_silent(**id));
         silent = unresponsive
             .map(|id| (*id, silent.get(id).map_or(Duration::ZERO, |time| *time + POLL_INTERVAL)))
             .collect();
