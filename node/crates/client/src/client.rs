@@ -6,11 +6,13 @@ use anyhow::{Context as _, anyhow, bail};
 use quire_node_server::api::server::certificates;
 use quire_node_server::api::token::{ACCEPTS_TOKEN, TOKEN_USER};
 use quire_node_server::sql::json::base64;
+use quire_node_util::lock::lock;
 use quire_vfs::gate::proto::{Counterpart, ProductVersion};
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use ureq::config::ConfigBuilder;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
@@ -60,6 +62,8 @@ pub struct Client {
     authorization: Option<String>,
     /// Without a user, the client gives the token to nodes that ask for it.
     token: Arc<TokenFinder>,
+    /// The URLs of the nodes that have shown a supported version. `None` for a client of a node that this program has started.
+    supported: Option<Arc<Mutex<BTreeSet<String>>>>,
 }
 
 impl Client {
@@ -70,6 +74,7 @@ impl Client {
             base: base(address),
             authorization: None,
             token: Arc::default(),
+            supported: None,
         }
     }
 
@@ -90,7 +95,13 @@ impl Client {
         } else if args.http_addr.starts_with("https://") {
             bail!("{}: name the certificate of the CA with --cacert", args.http_addr);
         }
-        Ok(Client { agent: config.build().into(), base, authorization, token: Arc::default() })
+        Ok(Client {
+            agent: config.build().into(),
+            base,
+            authorization,
+            token: Arc::default(),
+            supported: Some(Arc::default()),
+        })
     }
 
     /// A client with the same settings for the node at `address`.
@@ -139,7 +150,12 @@ impl Client {
         let to = |base: &str| method(&self.agent, format!("{base}{path}"));
         let mut send = |request: RequestBuilder<B>| {
             let is_read = request.method_ref().is_some_and(|method| method.is_safe());
-            check_version(send(request)?, is_read)
+            if !is_read {
+                self.check_version_first()?;
+            }
+            let response = check_version(send(request)?, is_read)?;
+            self.supported.iter().for_each(|nodes| _ = lock(nodes).insert(self.base.clone()));
+            Ok(response)
         };
         if let Some(value) = &self.authorization {
             return send(to(&self.base).header("Authorization", value));
@@ -159,6 +175,18 @@ impl Client {
             }
             None => to(&self.base),
         })
+    }
+
+    /// Keeps a change from reaching a node that is too old. If the node doesn't respond, the change reports that.
+    fn check_version_first(&self) -> Result<(), ureq::Error> {
+        if self.supported.as_ref().is_none_or(|nodes| lock(nodes).contains(&self.base)) {
+            return Ok(());
+        }
+        let request = self.agent.get(format!("{}/readyz?noleader", self.base));
+        match request.config().timeout_global(Some(CONNECT_TIMEOUT)).build().call() {
+            Ok(response) => check_version(response, true).map(drop),
+            Err(_) => Ok(()),
+        }
     }
 
     /// GET; returns the JSON response.
@@ -576,6 +604,28 @@ mod tests {
         assert_eq!(members(&json!({ "nodes": [node.clone()] })), std::slice::from_ref(&node));
         assert_eq!(members(&json!({ "1": { "api_addr": "http://a:1" } })), [node]);
         assert!(members(&json!(null)).is_empty());
+    }
+
+    #[test]
+    fn no_change_reaches_a_node_that_is_too_old() {
+        use std::io::{BufRead as _, BufReader, Write as _};
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = Client {
+            supported: Some(Arc::default()),
+            ..Client::new(&listener.local_addr().unwrap().to_string())
+        };
+        let node = std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            let lines = BufReader::new(&stream).lines().map(Result::unwrap);
+            let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+            let response =
+                "HTTP/1.1 200 OK\r\nx-rqlite-version: v10.0.0-quire-0.6.0\r\ncontent-length: 0\r\n\r\n";
+            stream.write_all(response.as_bytes()).unwrap();
+            head
+        });
+        let why = client.post("/db/drop").unwrap_err().to_string();
+        assert!(why.contains("too old") && !why.contains("may have"), "{why}");
+        assert!(node.join().unwrap()[0].starts_with("GET "));
     }
 
     #[test]
