@@ -233,6 +233,11 @@ fn an_emptied_main_is_restored_with_a_warning() {
     assert_contains(&user.ok("restore --archive $ARCHIVE night.db"), "warning: main is empty");
 }
 
+#[test]
+fn a_statement_without_spaces_is_not_taken_for_an_address() {
+    assert_contains(&User::with_app().ok("shell 'select(6*7)'"), "42");
+}
+
 /// Starts a proxy that passes on requests without a body, except those for `/db/list`, and returns its address.
 fn start_proxy_without_list(node: &str) -> String {
     let (listener, node) = (TcpListener::bind("127.0.0.1:0").unwrap(), node.to_owned());

@@ -134,7 +134,11 @@ pub(super) fn read_line(input: &mut dyn BufRead) -> io::Result<Option<String>> {
     if line.contains(&0) {
         return Err(invalid(format!("there is a NUL character; {NUL_HINT}")));
     }
-    String::from_utf8(line).map(Some).map_err(|_| invalid(format!("this is not valid UTF-8; {CONVERT_HINT}")))
+    String::from_utf8(line).map(Some).map_err(|_| {
+        invalid(format!(
+            "this is not valid UTF-8; {CONVERT_HINT}. `quire restore` loads a dump byte for byte"
+        ))
+    })
 }
 
 #[cfg(test)]

@@ -151,7 +151,9 @@ fn is_keyword(word: &str) -> bool {
 
 /// The address, the database if one is named, and the statements to run.
 fn targets(args: &ShellArgs) -> (&str, Option<&str>, Vec<&String>) {
-    let is_sql = |text: &str| text.starts_with('.') || text.contains(|c: char| c.is_whitespace() || c == ';');
+    let is_sql = |text: &str| {
+        text.starts_with('.') || text.contains(|c: char| c.is_whitespace() || ";(*'\"".contains(c))
+    };
     // A word that resolves as a host name is an address.
     let is_unknown_host = |word: &str| (word, 0).to_socket_addrs().is_err();
     let is_statement = |word: &str| is_keyword(word) && args.db.is_some() && is_unknown_host(word);
