@@ -46,7 +46,7 @@ fn the_shell_prints_a_schema_that_is_not_utf_8_unaltered() {
     const TABLE: &[u8] = b"CREATE TABLE t(a DEFAULT 'gr\xf6\xdfer');";
     let test = TestCluster::start(1, &[]);
     let (address, file) = (&*test.node(1).http, test.dir.path().join("latin.sql"));
-    std::fs::write(&file, TABLE).unwrap();
+    std::fs::write(&file, [b"PRAGMA foreign_keys=OFF;\n", TABLE].concat()).unwrap();
     restore(address, &file);
     let output = quire(&["shell", ".dump", "--db", "latin", "--http-addr", address]);
     assert!(output.stdout.split(|byte| *byte == b'\n').any(|line| line == TABLE), "{output:?}");
