@@ -263,7 +263,12 @@ impl Client {
             "{} sent an unexpectedly large response",
             self.address
         );
-        let Some(status) = status_if_complete(&self.response)? else { return Ok(None) };
+        let malformed = || {
+            format!("the response of {} is malformed; if it uses HTTPS, give https://HOST:PORT", self.address)
+        };
+        let Some(status) = status_if_complete(&self.response).with_context(malformed)? else {
+            return Ok(None);
+        };
         if status == 401 {
             bail!(unauthorized_message(&self.address));
         }

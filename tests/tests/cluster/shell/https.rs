@@ -132,7 +132,7 @@ fn bench(address: &str, cert: &str, other: &str, dir: &Path) {
         (address, &["--cacert", "/nonexistent"], "/nonexistent"),
         (address, &["--insecure", "--user", "ann:wrong"], "--user NAME:PASSWORD"),
         (address, &["--insecure"], "--user NAME:PASSWORD"),
-        (&clear, &ann, "closed the connection"),
+        (&clear, &ann, "give https://HOST:PORT"),
     ] {
         let (ok, out, error) = run(url, args);
         assert!(!ok && out.is_empty() && error.contains(why), "{url} {args:?}: {error}");
