@@ -263,7 +263,7 @@ fn rows_are_imported_over_http() {
             request(importer.address(), "POST", &format!("/db/load/rows?{query}"), &[], bytes).unwrap();
         (response.status, response.json())
     };
-    let file = utf_16("id;price\n1;12,50\n2;1.234,50\n", u16::to_le_bytes);
+    let file = utf_16("\u{feff}id;price\n1;12,50\n2;1.234,50\n", u16::to_le_bytes);
     let (status, found) = send("table=sent&preview", &file);
     assert_eq!((status, &found["rows"], &found["new"]), (200, &json!(2), &json!(true)), "{found}");
     assert_eq!(found["columns"][1], json!({ "name": "price", "type": "REAL", "commas": "decimal" }));
@@ -338,7 +338,8 @@ fn texts_beyond_the_limits_are_refused() {
 #[test]
 fn all_ways_to_import_make_the_same_decisions() {
     let importer = Importer::start(1);
-    let text = "item;price;weight;code\r\n\"t\u{e9}\";1.234,50;9,9;007\r\npot;7,25;14,50;8\r\n;;;\r\n";
+    let text =
+        "\u{feff}item;price;weight;code\r\n\"t\u{e9}\";1.234,50;9,9;007\r\npot;7,25;14,50;8\r\n;;;\r\n";
     let path = importer.write("a.csv", &utf_16(text, u16::to_le_bytes));
     let run = |args: &[&str]| {
         let ran = Command::new(&programs().quire)
