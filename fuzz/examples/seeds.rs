@@ -158,10 +158,9 @@ fn main() -> std::io::Result<()> {
     for name in ["vote-1-none", "vote-1-given", "vote-1-leader"] {
         from_golden("vote", &[0, 0], name)?;
     }
-    from_golden("raft_wire", &[0, 255, 3], "raft-1-calls")?;
-    from_golden("raft_wire", &[1], "raft-1-hellos")?;
-    frames("raft_wire", &[2], "raft-1-calls")?;
-    from_golden("raft_wire", &[2], "raft-5-transfer-vote")?;
+    from_golden("raft_wire", &[0, 255, 3], "raft-9-calls")?;
+    write("raft_wire", "hello", &[1, 6, 2, 0, 0, 0, 0, 0, 0, 0])?;
+    frames("raft_wire", &[2], "raft-9-calls")?;
     from_golden("raft_wire", &[3], "raft-1-append")?;
     frames("raft_wire", &[4], "raft-1-append-results")?;
     frames("raft_wire", &[5], "raft-1-vote-answers")?;
@@ -192,7 +191,6 @@ fn main() -> std::io::Result<()> {
     for name in ["leased", "refused", "done", "unknown", "not-leader"] {
         from_golden("peer_proto", &[1], &format!("writers-1-{name}"))?;
     }
-    from_golden("peer_proto", &[2], "statements-1-request")?;
     from_golden("peer_proto", &[2], "statements-1-numbered")?;
     from_golden("peer_proto", &[3], "statements-1-answer")?;
     from_golden("peer_proto", &[7], "statements-1-question")?;
