@@ -305,9 +305,14 @@ mod tests {
         let proxy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let mut nodes = nodes_at(proxy.local_addr().unwrap().to_string());
         let served = std::thread::spawn(move || {
-            let (mut stream, _) = proxy.accept().unwrap();
-            BufReader::new(&stream).read_until(b']', &mut Vec::new()).unwrap();
-            stream.write_all(b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n").unwrap();
+            let response =
+                b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+            // The check of the node's version, and then the write.
+            for end in [b'\n', b']'] {
+                let (mut stream, _) = proxy.accept().unwrap();
+                BufReader::new(&stream).read_until(end, &mut Vec::new()).unwrap();
+                stream.write_all(response).unwrap();
+            }
         });
         let request = NodeRequest {
             path: "/db/request",
