@@ -16,6 +16,7 @@ use quire_tests::admin::{quire, quire_json};
 use quire_tests::chaos::store::Store;
 use quire_tests::chaos::verdict::require_tolerance;
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
+use quire_tests::http::get;
 use quire_tests::released::previous;
 use quire_tests::samples::samples;
 use quire_tests::{Programs, retry, scaled_timeout};
@@ -146,9 +147,25 @@ async fn a_member_of_an_older_release_is_reported_and_not_removed_as_dead() {
     test.kill(5);
     test.wait("a removal", || test.node(1).voters().is_some_and(|voters| voters.len() < 5));
     assert_eq!(test.node(1).voters().unwrap(), [1, 2, 3, 4]);
+    refused.shutdown().await;
+}
 
-    // Once it is stopped for its upgrade, it has the whole time to return.
-    tokio::time::sleep(Duration::from_secs(6)).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_member_of_an_older_release_has_the_whole_time_to_return_from_its_upgrade() {
+    let mut test = TestCluster::start(4, &[QUICK_ELECTIONS]);
+    test.make_leader(1);
+    test.kill(4);
+    let refused = start_refused(&test, 4).await;
+    wait_reported(&test);
+    test.wait("its heartbeats to be overdue", || {
+        get(&test.node(1).http, "/metrics")
+            .body
+            .lines()
+            .any(|line| line.starts_with("quire_raft_member_up") && line.ends_with(" 0"))
+    });
+    quire_json(&["config", "set", "remove-dead-after-s", "10", "--http-addr", &test.node(1).http]);
+    // This time must not count.
+    tokio::time::sleep(Duration::from_secs(5)).await;
     let stopped = Instant::now();
     refused.shutdown().await;
     test.wait("its removal", || test.node(1).voters().is_some_and(|voters| voters.len() < 4));
